@@ -198,12 +198,10 @@ async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_key
 
 test_each_storage!(
     #[ignore = "slow: run scripts/test --all"]
-    restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored,
+    restored_keys_keep_their_leases_and_missing_leases_must_be_allowed,
 );
 
-async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(
-    backups: Backups,
-) {
+async fn restored_keys_keep_their_leases_and_missing_leases_must_be_allowed(backups: Backups) {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let lease = client.leases().grant(LONG).await.expect("granted").id;
@@ -229,13 +227,11 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
 
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
-    let report = backups.run(on(&cluster), "restore");
-    assert_eq!(report["orphaned_keys"], 0);
+    backups.run(on(&cluster), "restore");
 
-    // There is no warning for a prefix if the cluster has the lease.
+    // A prefix can be restored if the cluster has the lease.
     client.delete("a/full").await.expect("deleted");
-    let report = backups.run(on(&cluster), "restore --prefix a/full");
-    assert_eq!(report["orphaned_keys"], 0);
+    backups.run(on(&cluster), "restore --prefix a/full");
     assert_eq!(
         client
             .leases()
@@ -251,16 +247,26 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
     client.delete("a/plain").await.expect("deleted");
 
     // `a/ended` doesn't count, because the incremental backup deletes it.
-    let report = backups.run(on(&cluster), "restore --prefix a/");
-    assert_eq!(report["orphaned_keys"], 2);
+    let refusal = backups.fail(on(&cluster), "restore --prefix a/", 2);
+    assert!(refusal.contains("would delete 2 of"), "{refusal}");
+    assert!(refusal.contains("--allow-missing-leases"), "{refusal}");
+    assert!(keys(&client).await.is_empty());
+
+    // An overlapping restore shows that the refused one has left no progress record. Keys outside its prefix don't count.
+    backups.run(on(&cluster), "restore --prefix a/plain");
+    client.delete("a/plain").await.expect("deleted");
+    backups.run(on(&cluster), "restore --prefix a/ --allow-missing-leases");
     wait_for_keys(&client, &["a/plain"]).await;
     drop(cluster);
 
     // At this timestamp, `a/ended` exists. But the next backup has only the other lease.
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
-    let report = backups.run(on(&cluster), &format!("restore --at {before_revoke}"));
-    assert_eq!(report["orphaned_keys"], 1);
+    let restore = format!("restore --at {before_revoke}");
+    let refusal = backups.fail(on(&cluster), &restore, 2);
+    assert!(refusal.contains("would delete 1 of"), "{refusal}");
+    assert!(keys(&client).await.is_empty());
+    backups.run(on(&cluster), &format!("{restore} --allow-missing-leases"));
     wait_for_keys(&client, &["a/full", "a/incremental", "a/plain"]).await;
 }
 

@@ -89,7 +89,7 @@ pub async fn restore(
     let options = RestoreOptions {
         at,
         prefix: Some(KeyPrefix::plain("k/")),
-        without_sagas: false,
+        ..RestoreOptions::default()
     };
     kvorum_backup_tool::restore(
         client,

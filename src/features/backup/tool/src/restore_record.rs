@@ -43,6 +43,10 @@ pub struct RestoreOptions {
     pub prefix: Option<KeyPrefix>,
     /// Omits sagas and their schedules, but not their definitions.
     pub without_sagas: bool,
+    /// Restores even if the cluster will delete some of the keys, because their leases are not restored. This option
+    /// is not stored, so it may differ when an interrupted restore is continued.
+    #[serde(skip)]
+    pub allow_missing_leases: bool,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -88,6 +88,10 @@ pub enum Command {
         /// Don't restore sagas, workflows, schedules and namespaces. Needed for a time between two backups that contain any.
         #[arg(long)]
         without_sagas: bool,
+        /// Continue even if the cluster will delete some of the restored keys, because their leases are not restored.
+        /// This can happen with --prefix or --at.
+        #[arg(long)]
+        allow_missing_leases: bool,
         #[command(flatten)]
         ranges: ParallelArgs,
     },
@@ -205,6 +209,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             at,
             prefix,
             without_sagas,
+            allow_missing_leases,
             ranges,
         } => {
             let prefix = prefix
@@ -216,6 +221,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 at,
                 prefix,
                 without_sagas,
+                allow_missing_leases,
             };
             let report = kvorum_backup_tool::restore(
                 &client,

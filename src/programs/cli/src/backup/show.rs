@@ -167,14 +167,6 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         text += "\nwarning: keys may be missing, because an import or the restore of a prefix may have been unfinished at \
                  the restored time. If so, repeat that import or restore";
     }
-    if report.orphaned_keys > 0 {
-        text += &format!(
-            "\nwarning: the cluster will delete {} of the restored keys, or has already deleted them, because their leases \
-             were not restored. Their clients must write them again with new leases. To recover their values, restore \
-             into a new cluster without --prefix, at the timestamp of a backup that has these leases",
-            report.orphaned_keys
-        );
-    }
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");
     }
@@ -202,7 +194,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     }
 
     let object =
-        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, orphaned_keys)
+        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
             .and(fields!(collisions => kept_users, renamed_roles))
             .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
     context.print(text, object)

@@ -1,9 +1,10 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
 //! 1. Choose the backups, and check that the target is empty (`plan`). Store a progress record in the cluster.
-//! 2. Verify all files that are needed (`files`), and move the cluster's time past the backups (`time`).
+//! 2. Verify all files that are needed (`files`), and check that no key would lose its lease (`orphans`). Move the
+//!    cluster's time past the backups (`time`).
 //! 3. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
-//!    changes. Between steps, update the progress record. Count the keys whose leases are missing (`orphans`).
+//!    changes. Between steps, update the progress record.
 //! 4. Discard the cluster's history, and write the leases and the definitions (`system`).
 //! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
 //!
@@ -27,7 +28,7 @@ use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter};
 use crate::target::{key_range, last_of_each_key};
 use files::NeededFile;
 use kvorum_access::NameCollisions;
-use kvorum_backup_format::manifest::{DataFile, Section};
+use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{ErrorKind, Result, Timestamp};
@@ -54,9 +55,6 @@ pub struct RestoreReport {
     pub was_resumed: bool,
     /// Whether the restored state may be from the middle of an import, or of the restore of a prefix.
     pub may_lack_keys: bool,
-    /// The number of restored keys that the cluster deletes, because it doesn't have their leases. It can be too high if
-    /// there were more than a million such keys at some point of the restore.
-    pub orphaned_keys: u64,
     /// The names of the indexes that the cluster builds in the background.
     pub indexes: Vec<String>,
     /// A message for each unique index that could not be built.
@@ -73,7 +71,8 @@ pub struct RestoreReport {
 ///
 /// # Errors
 ///
-/// - `Invalid` if no backup covers the timestamp, or if the target is not empty. Nothing was written.
+/// - `Invalid` if no backup covers the timestamp, if the target is not empty, or if keys would lose their leases (see
+///   [`RestoreOptions::allow_missing_leases`]). Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
 /// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
@@ -81,10 +80,12 @@ pub struct RestoreReport {
 pub async fn restore(
     client: &Client,
     location: &BackupLocation,
-    options: RestoreOptions,
+    mut options: RestoreOptions,
     parallelism: usize,
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
+    // The progress record doesn't store this option. Reset it, so that the options can be compared with the stored ones.
+    let allow_missing_leases = std::mem::take(&mut options.allow_missing_leases);
     let entries = catalogue::list(location).await?;
 
     // This timestamp precedes the check that the target is empty. With it, `begin` detects another restore that has
@@ -102,18 +103,16 @@ pub async fn restore(
         writer.begin(&plan.state, checked_ts).await?;
     }
 
-    // The keys and the leases in one backup match, so a full restore at its timestamp has all the leases that it needs.
-    let may_lack_leases = plan.state.options.prefix.is_some() || plan.at != plan.last.ts;
     let mut running = RunningRestore {
         writer,
         location,
         report: plan.first_report(),
         state: plan.state,
-        orphans: None,
+        checks_leases: !allow_missing_leases && !plan.has_written_rows,
         parallelism: parallelism.max(1),
         progress,
     };
-    if let Err(error) = running.prepare(&files, &entries).await {
+    if let Err(error) = running.prepare(&files, &entries, plan.last).await {
         // Leave no record of a restore that has written nothing, and can never finish.
         let is_permanent = matches!(
             error.kind,
@@ -125,10 +124,6 @@ pub async fn restore(
         }
         return Err(error);
     }
-    if may_lack_leases {
-        let orphans = running.orphans_so_far(&files).await?;
-        running.orphans = Some(orphans);
-    }
     running.write_all(&files).await
 }
 
@@ -137,16 +132,28 @@ struct RunningRestore<'a> {
     location: &'a BackupLocation,
     state: RestoreProgress,
     report: RestoreReport,
-    /// `None` if no lease can be missing.
-    orphans: Option<OrphanedKeys>,
+    /// Whether to refuse keys with missing leases. If an earlier command has written rows, it has already decided this.
+    checks_leases: bool,
     parallelism: usize,
     progress: ReportProgress<'a>,
 }
 
 impl RunningRestore<'_> {
-    /// Does everything that precedes the first row.
-    async fn prepare(&mut self, files: &[NeededFile<'_>], entries: &[BackupEntry]) -> Result<()> {
-        self.verify(files).await?;
+    /// Does everything that precedes the first row. `last` is the last backup that the restore uses.
+    async fn prepare(
+        &mut self,
+        files: &[NeededFile<'_>],
+        entries: &[BackupEntry],
+        last: &Manifest,
+    ) -> Result<()> {
+        let mut orphans = None;
+        if self.checks_leases {
+            orphans = self.orphan_counter(last).await?;
+        }
+        self.verify(files, orphans.as_mut()).await?;
+        if let Some(orphans) = &orphans {
+            self.check_no_orphans(orphans, last)?;
+        }
 
         // The verification may have taken long, so check the target again.
         let client = self.writer.client;
@@ -160,20 +167,34 @@ impl RunningRestore<'_> {
         Ok(())
     }
 
-    /// Verifies the files that no earlier command has verified.
-    async fn verify(&mut self, files: &[NeededFile<'_>]) -> Result<()> {
+    /// Verifies the files that no earlier command has verified. With `orphans`, also counts the orphaned keys of all files.
+    async fn verify(
+        &mut self,
+        files: &[NeededFile<'_>],
+        mut orphans: Option<&mut OrphanedKeys>,
+    ) -> Result<()> {
         let location = self.location;
         let all_files = files.iter().map(|needed| needed.file).collect();
         let files_verified = self.state.files_verified;
         let mut report_file = file_counter(self.progress, "verifying", all_files, files_verified);
 
-        let unverified = files.get(files_verified..).unwrap_or_default();
+        let (verified, unverified) = files.split_at(files_verified.min(files.len()));
+        if let Some(orphans) = orphans.as_deref_mut() {
+            // The progress record doesn't contain the orphaned keys, so these files must be read again.
+            for step in verified.chunks(self.parallelism) {
+                self.count_orphans(step, orphans).await?;
+            }
+        }
         for step in unverified.chunks(self.parallelism) {
-            let checks = step.iter().map(|needed| async {
-                let id = needed.backup.id();
-                location.check_file(&id, needed.file).await?
-            });
-            try_join_all(checks).await?;
+            if let Some(orphans) = orphans.as_deref_mut() {
+                self.count_orphans(step, orphans).await?;
+            } else {
+                let checks = step.iter().map(|needed| async {
+                    let id = needed.backup.id();
+                    location.check_file(&id, needed.file).await?
+                });
+                try_join_all(checks).await?;
+            }
 
             self.state.files_verified += step.len();
             self.writer.store(&self.state).await?;
@@ -199,7 +220,6 @@ impl RunningRestore<'_> {
         self.writer.discard_history(&self.state).await?;
         self.write_data(data_files, &mut report_file).await?;
         self.report.may_lack_keys |= self.state.may_end_within_import;
-        self.report.orphaned_keys = self.orphans.as_ref().map_or(0, OrphanedKeys::count);
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
         // files, because these create the indexes, which read the changelog.
@@ -265,9 +285,6 @@ impl RunningRestore<'_> {
         self.state.may_end_within_import |= may_end_within_import(needed, rows, self.report.at);
         if needed.file.section != Section::Sagas {
             self.report.writes += rows.len() as u64;
-            if let Some(orphans) = &mut self.orphans {
-                orphans.track(rows);
-            }
         }
     }
 

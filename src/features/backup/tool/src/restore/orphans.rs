@@ -1,7 +1,16 @@
-//! Counts the *orphaned* keys of a restore: those whose lease is neither in the target nor restored.
+//! Refuses a restore that would lose keys, because it doesn't restore their leases. The cluster deletes such *orphaned* keys.
 //!
-//! The cluster deletes these keys, and during the restore of a prefix, it may do so at once. So the count is based on the
-//! rows of the backups, and not on a scan of the target. The last row of each key decides:
+//! | Restore | A key is orphaned if its lease is |
+//! | --- | --- |
+//! | everything, at the timestamp of a backup | (never) |
+//! | a prefix, at the timestamp of a backup | in that backup, but not in the target |
+//! | everything, between two backups | neither in the later backup nor in the target |
+//! | a prefix, between two backups | not in the target |
+//!
+//! A backup can contain a key whose lease has already ended. The source was about to delete that key too, so it is not
+//! orphaned. Leases have no changelog, so between two backups, every lease is assumed to be alive.
+//!
+//! The keys are counted while the files are verified, before any row is written. The last row of each key decides:
 //!
 //! ```text
 //! row                          orphaned keys
@@ -17,37 +26,53 @@ use std::hash::{DefaultHasher, Hasher};
 use super::RunningRestore;
 use super::files::NeededFile;
 use crate::target::next_rows;
-use kvorum_backup_format::manifest::Section;
+use kvorum_backup_format::manifest::{Manifest, Section};
+use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, Result};
 
 /// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
 const MAX_TRACKED_KEYS: usize = 1_000_000;
+/// Limits the memory for lease ids. It is twice the number that a backup and the target can have together.
+const MAX_TRACKED_LEASES: usize = 4 * MAX_LEASES;
 
-#[derive(Default)]
+/// The leases whose keys are orphaned.
+enum MissingLeases {
+    Only(BTreeSet<u64>),
+    AllExcept(BTreeSet<u64>),
+}
+
+impl MissingLeases {
+    fn contains(&self, lease: u64) -> bool {
+        match self {
+            Self::Only(missing) => missing.contains(&lease),
+            Self::AllExcept(present) => !present.contains(&lease),
+        }
+    }
+}
+
 pub(super) struct OrphanedKeys {
-    /// The ids of the leases that the target has, or gets from the restore.
-    leases: BTreeSet<u64>,
+    missing_leases: MissingLeases,
     key_hashes: BTreeSet<u64>,
     /// The number of orphaned rows that didn't fit into `key_hashes`. They count even if later rows replace them.
     untracked_rows: u64,
 }
 
 impl OrphanedKeys {
-    /// Adds the leases whose records are among `rows`.
-    fn add_leases(&mut self, rows: &[BackupRow]) {
-        let ids = rows
-            .iter()
-            .filter_map(|row| keyspace::lease_of_record(&row.key));
-        self.leases.extend(ids);
+    fn new(missing_leases: MissingLeases) -> Self {
+        Self {
+            missing_leases,
+            key_hashes: BTreeSet::new(),
+            untracked_rows: 0,
+        }
     }
 
-    /// Updates the count with restored rows. The rows of each key must be passed in the order in which they are written.
-    pub fn track(&mut self, rows: &[BackupRow]) {
+    /// Updates the count with rows to restore. The rows of each key must be passed in the order in which they are written.
+    fn track(&mut self, rows: &[BackupRow]) {
         for row in rows {
             let has_lease = row.value.is_some() && row.lease != 0;
-            let is_orphaned = has_lease && !self.leases.contains(&row.lease);
+            let is_orphaned = has_lease && self.missing_leases.contains(row.lease);
             let key_hash = hash(&row.key);
             if !is_orphaned {
                 self.key_hashes.remove(&key_hash);
@@ -59,7 +84,7 @@ impl OrphanedKeys {
         }
     }
 
-    pub fn count(&self) -> u64 {
+    fn count(&self) -> u64 {
         self.key_hashes.len() as u64 + self.untracked_rows
     }
 }
@@ -70,32 +95,103 @@ fn hash(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-impl RunningRestore<'_> {
-    /// Returns the orphaned keys in the files that earlier commands have written. The progress record doesn't contain
-    /// these keys, so the files are read again.
-    pub(super) async fn orphans_so_far(&self, files: &[NeededFile<'_>]) -> Result<OrphanedKeys> {
-        let mut orphans = OrphanedKeys::default();
-        let mut records = keyspace::lease_records();
-        while !records.is_empty() {
-            let rows = next_rows(self.writer.client, &mut records).await?;
-            orphans.add_leases(&rows);
+/// Adds the ids of the leases whose records are among `rows`.
+fn add_leases(leases: &mut BTreeSet<u64>, rows: &[BackupRow]) -> Result<()> {
+    for row in rows {
+        let Some(id) = keyspace::lease_of_record(&row.key) else {
+            continue;
+        };
+        if leases.len() >= MAX_TRACKED_LEASES && !leases.contains(&id) {
+            return Err(Error::invalid(format!(
+                "the backup and the cluster have more than {MAX_TRACKED_LEASES} leases, which is too many to check for \
+                 keys with missing leases. Nothing was written: add --allow-missing-leases to skip this check"
+            )));
         }
-        for needed in files {
-            if needed.file.section == Section::System {
-                let id = needed.backup.id();
-                let rows = self.location.read_rows(&id, needed.file).await??;
-                orphans.add_leases(&rows);
+        leases.insert(id);
+    }
+    Ok(())
+}
+
+impl RunningRestore<'_> {
+    /// Returns an empty count, or `None` if no key can be orphaned. `last` is the last backup that the restore uses.
+    pub(super) async fn orphan_counter(&self, last: &Manifest) -> Result<Option<OrphanedKeys>> {
+        let has_prefix = self.state.options.prefix.is_some();
+        let is_at_backup = self.report.at == last.ts;
+        if is_at_backup && !has_prefix {
+            return Ok(None);
+        }
+
+        let mut leases = BTreeSet::new();
+        if is_at_backup || !has_prefix {
+            let id = last.id();
+            for file in &last.files {
+                if file.section == Section::System {
+                    let rows = self.location.read_rows(&id, file).await??;
+                    add_leases(&mut leases, &rows)?;
+                }
             }
         }
 
-        let written_files = files.get(..self.state.files_done).unwrap_or(files);
-        for needed in written_files {
-            if needed.file.section != Section::Sagas {
-                let rows = self.rows_to_write(*needed).await?;
+        let mut records = keyspace::lease_records();
+        if !is_at_backup {
+            while !records.is_empty() {
+                let rows = next_rows(self.writer.client, &mut records).await?;
+                add_leases(&mut leases, &rows)?;
+            }
+            return Ok(Some(OrphanedKeys::new(MissingLeases::AllExcept(leases))));
+        }
+
+        while !records.is_empty() && !leases.is_empty() {
+            for row in next_rows(self.writer.client, &mut records).await? {
+                if let Some(id) = keyspace::lease_of_record(&row.key) {
+                    leases.remove(&id);
+                }
+            }
+        }
+        if leases.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(OrphanedKeys::new(MissingLeases::Only(leases))))
+    }
+
+    /// Reads some files, which also verifies them, and counts their orphaned keys.
+    pub(super) async fn count_orphans(
+        &self,
+        step: &[NeededFile<'_>],
+        orphans: &mut OrphanedKeys,
+    ) -> Result<()> {
+        let contents = self.read_step(step).await?;
+        for (needed, rows) in step.iter().zip(contents) {
+            if matches!(needed.file.section, Section::Keys | Section::Changes) {
                 orphans.track(&rows);
             }
         }
-        Ok(orphans)
+        Ok(())
+    }
+
+    /// Fails if any key is orphaned. All files must have been counted.
+    pub(super) fn check_no_orphans(&self, orphans: &OrphanedKeys, last: &Manifest) -> Result<()> {
+        let count = orphans.count();
+        if count == 0 {
+            return Ok(());
+        }
+        let cause;
+        let remedy;
+        if self.state.options.prefix.is_some() {
+            cause = "it doesn't have their leases, and --prefix restores no leases".to_owned();
+            remedy = "restore into a new cluster without --prefix".to_owned();
+        } else {
+            cause = format!("their leases ended before the next backup, at {}", last.ts);
+            remedy = format!(
+                "use the timestamp of a backup, such as {} or {}",
+                last.first_ts(),
+                last.ts
+            );
+        }
+        Err(Error::invalid(format!(
+            "the cluster would delete {count} of the restored keys, because {cause}. Nothing was written: {remedy}, or \
+             add --allow-missing-leases to accept the loss of these keys"
+        )))
     }
 }
 
@@ -115,8 +211,7 @@ mod tests {
 
     #[test]
     fn the_last_row_of_each_key_decides() {
-        let mut orphans = OrphanedKeys::default();
-        orphans.add_leases(&[plain_row(keyspace::lease_record(7), Some(Bytes::new()))]);
+        let mut orphans = OrphanedKeys::new(MissingLeases::AllExcept(BTreeSet::from([7])));
         orphans.track(&[
             put("a", 8),
             put("b", 8),
@@ -129,5 +224,21 @@ mod tests {
         let deletion = plain_row("c".into(), None);
         orphans.track(&[put("a", 0), put("b", 7), deletion, put("d", 9)]);
         assert_eq!(orphans.count(), 1);
+    }
+
+    #[test]
+    fn a_key_whose_lease_ended_before_the_backup_is_not_orphaned() {
+        let mut orphans = OrphanedKeys::new(MissingLeases::Only(BTreeSet::from([7])));
+        orphans.track(&[put("alive", 7), put("ended", 8)]);
+        assert_eq!(orphans.count(), 1);
+    }
+
+    #[test]
+    fn the_number_of_lease_ids_is_limited() {
+        let record = |id| [plain_row(keyspace::lease_record(id), Some(Bytes::new()))];
+        let mut leases = BTreeSet::from_iter(1..=MAX_TRACKED_LEASES as u64);
+        add_leases(&mut leases, &record(1)).expect("the id is already known");
+        add_leases(&mut leases, &record(u64::MAX)).expect_err("the set is full");
+        assert_eq!(leases.len(), MAX_TRACKED_LEASES);
     }
 }
