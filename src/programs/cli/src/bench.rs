@@ -118,6 +118,14 @@ type SeenVersions = BTreeMap<u64, u64>;
 /// Limits the memory of one client. It treats a key that it has forgotten like one that it has never used.
 const MAX_SEEN_VERSIONS: usize = 100_000;
 
+/// Returns the entry of the key with this number. If a new entry would exceed the limit, another one is removed first.
+fn seen_version(versions: &mut SeenVersions, number: u64) -> &mut u64 {
+    if versions.len() >= MAX_SEEN_VERSIONS && !versions.contains_key(&number) {
+        versions.pop_first();
+    }
+    versions.entry(number).or_default()
+}
+
 /// The measurements of one client, or the merged measurements of all clients.
 struct BenchStats {
     latencies: Histogram<u64>,
@@ -247,10 +255,7 @@ impl BenchRun {
                 .map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
             BenchLoad::Cas => {
-                if versions.len() >= MAX_SEEN_VERSIONS && !versions.contains_key(&number) {
-                    versions.pop_first();
-                }
-                let version = versions.entry(number).or_default();
+                let version = seen_version(versions, number);
                 self.swap(key, self.value(random), version).await?;
                 Ok(None)
             }
@@ -368,5 +373,18 @@ mod tests {
         client.latencies.saturating_record(u64::MAX);
         total.add(client);
         assert_eq!(total.latencies.len(), 2);
+    }
+
+    #[test]
+    fn a_client_remembers_a_limited_number_of_versions() {
+        let limit = MAX_SEEN_VERSIONS as u64;
+        let mut versions: SeenVersions = (0..limit).map(|number| (number, 7)).collect();
+        assert_eq!(*seen_version(&mut versions, 0), 7);
+        assert_eq!(versions.len(), MAX_SEEN_VERSIONS);
+
+        // A new key replaces the first one, which then counts as absent.
+        assert_eq!(*seen_version(&mut versions, limit), 0);
+        assert_eq!(*seen_version(&mut versions, 0), 0);
+        assert_eq!(versions.len(), MAX_SEEN_VERSIONS);
     }
 }

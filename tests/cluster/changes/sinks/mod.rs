@@ -3,6 +3,7 @@
 mod bank;
 mod driver;
 mod large;
+mod leases;
 mod recovery;
 
 use std::collections::BTreeMap;
