@@ -19,11 +19,10 @@ use kvorum::{Client, ErrorKind};
 use tokio_util::sync::CancellationToken;
 
 use super::load::ClientLoad;
+use super::load_phase::extend_workload;
+use super::output::{INTERRUPTED, check_output, finish_history, initial_results, open_recorder};
 use super::target::{LoadTarget, Session};
-use super::{
-    Observations, RunOutput, RunProgress, check_output, extend_workload, finish_history,
-    initial_results, open_recorder, write, write_results,
-};
+use super::{Observations, RunOutput, RunProgress, write, write_results};
 use crate::history::Recorder;
 use crate::hosts::{HarnessError, IoContext, Result};
 use crate::nemesis::{CommandFault, CommandInjector, InjectedFault};
@@ -289,7 +288,7 @@ impl ExistingRun {
             load.perform_final_reads().await
         };
         let caveat = match interrupt.run_until_cancelled(reads).await {
-            None => super::INTERRUPTED.to_owned(),
+            None => INTERRUPTED.to_owned(),
             Some(Err(error)) => format!("the final reads have failed: {error}"),
             Some(Ok(reads)) => {
                 let missing = reads.failed.len() + reads.out_of_time;

@@ -46,3 +46,45 @@ async fn application_errors_end_the_transaction() {
         matches!(buy().await, Err(OrderError::Store(error)) if error.kind == ErrorKind::Corrupt)
     );
 }
+
+#[derive(Debug, PartialEq)]
+enum TransferError {
+    InsufficientFunds(i64),
+    Store(Error),
+}
+
+impl From<Error> for TransferError {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+#[tokio::test]
+async fn an_error_of_the_closure_ends_the_transaction() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    client.put("b", "3").await.expect("put");
+    let error = client
+        .transaction()
+        .try_run(|txn| async move {
+            let held = number(txn.get("b").await?);
+            txn.put("b", (held - 5).to_string())?;
+            if held < 5 {
+                return Err(TransferError::InsufficientFunds(held));
+            }
+            Ok(())
+        })
+        .await
+        .expect_err("insufficient funds");
+    assert_eq!(error, TransferError::InsufficientFunds(3));
+    let error = client
+        .transact(|txn| async move {
+            txn.delete("b")?;
+            Err::<(), _>(Error::invalid("not today"))
+        })
+        .await
+        .expect_err("refused");
+    assert_eq!(error, Error::invalid("not today"));
+    assert!(cluster.state.lock().commits.is_empty());
+    assert_eq!(value_of(&client, "b").await.as_deref(), Some("3"));
+}

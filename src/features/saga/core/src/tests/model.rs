@@ -1,5 +1,5 @@
 //! Property tests with random definitions, workers, requests and crashes. After each event, the state machine
-//! must agree with the model in `world.rs`. At the end, either all steps are done, or all steps that may have
+//! must agree with the model in `world`. At the end, either all steps are done, or all steps that may have
 //! taken effect are compensated.
 
 use proptest::prelude::*;
