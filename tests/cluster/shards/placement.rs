@@ -391,10 +391,10 @@ async fn a_crash_at_each_step_of_a_change_leaves_all_replicas() {
             from: follower(&placement),
             to: 4,
         };
-        cluster
-            .change(What::MoveReplica(moving), false)
-            .await
-            .expect("accepted");
+        // The node can crash before it has replied. The crash then proves that the change was accepted.
+        if let Err(error) = cluster.change(What::MoveReplica(moving), false).await {
+            assert_eq!(error.kind, ErrorKind::Undetermined, "{error}");
+        }
         let mut crashes = 0;
         eventually(
             &format!("the shard has three replicas after a crash at {step}"),
