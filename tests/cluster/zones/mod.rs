@@ -53,6 +53,7 @@ const BACKGROUND_BYTES: u64 = 32 * 1024;
 /// The expected latency of a read that needs one round trip between zones, as a percentage of the measured
 /// round trip. A read with two round trips would take 200 percent.
 const ONE_ROUND_TRIP: std::ops::Range<u64> = 80..185;
+const TWO_ROUND_TRIPS: std::ops::Range<u64> = 185..285;
 
 /// A cluster with a node in each zone, and the network between the zones. The order of the fields matters:
 /// the cluster must be dropped first, and the network last.
@@ -455,15 +456,14 @@ impl ReadLatencies {
         assert_served_by(&self.nearest, home);
         assert_served_by(&self.leader, leader);
         assert_served_by(&self.bounded, home);
-        let is_one = |hundredths| ONE_ROUND_TRIP.contains(&hundredths);
         assert!(
-            is_one(nearest),
+            ONE_ROUND_TRIP.contains(&nearest),
             "expected one request to the leader from the node in the client's zone: {:?}",
             self.nearest
         );
         assert!(
-            is_one(led),
-            "expected one request to the leader: {:?}",
+            TWO_ROUND_TRIPS.contains(&led),
+            "expected one request to the leader, and one to its followers: {:?}",
             self.leader
         );
         assert!(
@@ -474,9 +474,9 @@ impl ReadLatencies {
     }
 }
 
-/// If the leader of a shard is in another zone, a linearizable read costs one round trip between zones. It
-/// doesn't matter whether the client or the node in its zone contacts the leader. A bounded read costs no
-/// round trip between zones.
+/// If the leader of a shard is in another zone, a linearizable read in the client's zone costs one round trip between
+/// zones. At the leader, it costs two, because the leader must ask a follower whether it still leads. A bounded read costs
+/// no round trip between zones.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow, and needs root: run scripts/test --full"]
 async fn slow_as_root_linearizable_reads_cost_one_round_trip_between_zones() {
