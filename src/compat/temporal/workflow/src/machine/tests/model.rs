@@ -133,16 +133,23 @@ impl WorkflowActors {
         });
         let run_id = world.workflow.run().id.clone();
         let seen = self.task.history.clone().unwrap_or_default().events;
-        if let Ok(Ok(response)) =
-            world.complete(&self.task.task_token, commands, messages.collect())
-            && response.reset_history_event_id == 0
-        {
-            let history = world.history_of(&run_id);
-            assert!(
-                seen.iter().all(|event| history.contains(event)),
-                "the worker has seen other events than were recorded"
-            );
+        let completed = world.complete(&self.task.task_token, commands, messages.collect());
+        let Ok(Ok(response)) = completed else {
+            return;
+        };
+
+        // If a speculative task was dropped, the worker must forget it. After a run's first task, the response can't name
+        // an earlier one. The next task then begins with the first event again.
+        let run = world.workflow.run();
+        let starts_again = run.id == run_id && run.previous_started_id == 0;
+        if response.reset_history_event_id != 0 || starts_again {
+            return;
         }
+        let history = world.history_of(&run_id);
+        assert!(
+            seen.iter().all(|event| history.contains(event)),
+            "the worker has seen other events than were recorded"
+        );
     }
 }
 
