@@ -1720,6 +1720,10 @@ pub struct LockRequest {
     /// The timestamp of the transaction's earlier reads, or 0 if there are none. See `first_changed` in the reply.
     #[prost(uint64, tag = "9")]
     pub read_ts: u64,
+    /// Whether an earlier attempt of the transaction has failed. If so, the node reads the keys only after the writes that
+    /// began before the locks have ended, or after half a second. Otherwise, such a write can cause another conflict.
+    #[prost(bool, tag = "10")]
+    pub is_retry: bool,
 }
 /// Nested message and enum types in `LockRequest`.
 pub mod lock_request {

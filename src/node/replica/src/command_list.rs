@@ -99,6 +99,7 @@ impl Replica {
         let mut replies = vec![ItemReply::SendAlone { blocked_by: None }; items.len()];
 
         let plan = self.plan_list(items, has_unreplicated_locks).await;
+        let _running = self.running_commands.enter();
         let outcomes = self.sequencer.execute_list(plan.commands, deadline).await?;
         let mut outcomes = outcomes.into_iter();
 

@@ -35,6 +35,7 @@ pub mod closed_timestamps;
 pub mod lock_queue;
 pub mod read_index;
 pub mod round_trips;
+pub mod running_commands;
 pub mod timestamps;
 
 pub mod clocks;

@@ -115,6 +115,7 @@ impl Replica {
         blocked_by: Option<BlockingLock>,
         deadlines: LockDeadlines,
     ) -> Result<Outcome> {
+        let _running = self.running_commands.enter();
         self.recent_writes.record_write(operation);
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();

@@ -32,6 +32,7 @@ use crate::key_sampler::KeySampler;
 use crate::lock_waits::{BlockingLock, LockDeadlines, halfway_to};
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
+use crate::running_commands::RunningCommands;
 use crate::sequencer::{
     Sequencer, Submission, UnreplicatedLocks, WaitForGraph, WritePermit, leader_token, not_leader,
 };
@@ -51,6 +52,7 @@ pub struct Replica {
     pub(crate) group: Arc<Group>,
     pub(crate) sequencer: Sequencer,
     pub unreplicated_locks: UnreplicatedLocks,
+    pub running_commands: RunningCommands,
     /// The waits for unreplicated locks in all shards. Only used in the system shard.
     pub waits: Mutex<WaitForGraph>,
     pub context: ReplicaContext,
@@ -102,6 +104,7 @@ impl Replica {
             group,
             context,
             unreplicated_locks: UnreplicatedLocks::default(),
+            running_commands: RunningCommands::default(),
             waits: Mutex::default(),
             closed_timestamp_tracker: Mutex::default(),
             counted_spans: Arc::default(),
@@ -277,6 +280,7 @@ impl Replica {
             permit = Some(Box::pin(admit).await?);
         }
 
+        let _running = self.running_commands.enter();
         self.recent_writes.record_write(operation);
         self.group.mark_used();
         let submission = Submission::new(id, operation);

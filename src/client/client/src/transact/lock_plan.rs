@@ -151,7 +151,7 @@ impl LockPlan {
 
     /// Releases all locks. The next attempt acquires its locks under a new owner.
     fn replace_owner(&mut self) {
-        let next = HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
+        let next = HeldLocks::for_retry(self.client.connection.clone(), self.range_parts.clone());
         let previous = std::mem::replace(&mut self.locks, next);
         previous.close();
     }

@@ -113,22 +113,34 @@ pub struct HeldLocks {
     pub owner: u128,
     /// The lock of each of these keys extends over a range.
     ranges: BTreeMap<Bytes, KeyRange>,
+    is_retry: bool,
     state: Mutex<HeldLockState>,
 }
 
 impl HeldLocks {
     pub fn new(connection: Connection) -> Arc<Self> {
-        Self::with_ranges(connection, BTreeMap::new())
+        Arc::new(Self::for_first_attempt(connection))
     }
 
+    /// Returns the locks for an attempt after a failed one. Their reads also wait for the writes that began before the locks.
+    ///
     /// Whenever a key of `ranges` is locked, its range is locked with it. The range must contain the key.
-    pub fn with_ranges(connection: Connection, ranges: BTreeMap<Bytes, KeyRange>) -> Arc<Self> {
+    pub fn for_retry(connection: Connection, ranges: BTreeMap<Bytes, KeyRange>) -> Arc<Self> {
         Arc::new(Self {
+            ranges,
+            is_retry: true,
+            ..Self::for_first_attempt(connection)
+        })
+    }
+
+    fn for_first_attempt(connection: Connection) -> Self {
+        Self {
             owner: connection.shared.observed.unique(),
             connection,
-            ranges,
+            ranges: BTreeMap::new(),
+            is_retry: false,
             state: Mutex::default(),
-        })
+        }
     }
 
     /// Waits for the locks of a prefix of `keys`, and reads these keys. The prefix has at least one key, and ends at the
@@ -146,6 +158,7 @@ impl HeldLocks {
             }
             v1::LockRequest {
                 holds_others,
+                is_retry: self.is_retry,
                 ..self.request(keys, Action::Acquire, state.round())
             }
         };

@@ -85,6 +85,11 @@ struct LockAcquirer<'a> {
     last_blocked: Option<u32>,
 }
 
+/// Returns the end of a wait that leaves time for the read and the reply.
+fn wait_deadline_from_now(reader: &ReplicaReader<'_>) -> Instant {
+    halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT)
+}
+
 /// Locks those of the first keys that are in this shard, and reads them.
 async fn acquire(
     reader: &ReplicaReader<'_>,
@@ -92,12 +97,11 @@ async fn acquire(
     request: &v1::LockRequest,
 ) -> Result<v1::LockReply> {
     let keys = first_keys_in_shard(reader.replica, &request.keys);
-    let wait_deadline = halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT);
     let mut acquirer = LockAcquirer {
         reader,
         owner,
         request,
-        wait_deadline,
+        wait_deadline: wait_deadline_from_now(reader),
         last_blocked: None,
     };
 
@@ -122,6 +126,11 @@ async fn acquire(
         return Ok(reply);
     }
 
+    if request.is_retry {
+        // If this takes too long, the transaction only risks another conflict.
+        let earlier_writes = reader.replica.running_commands.wait_for_earlier();
+        let _ = Box::pin(timeout_at(wait_deadline_from_now(reader), earlier_writes)).await;
+    }
     let latest = reader.get_many(keys, ReadAt::Latest).await?;
 
     // Tell the client whether a key has changed since the snapshot of its transaction. 0 means that it has no snapshot.
