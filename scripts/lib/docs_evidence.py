@@ -19,6 +19,12 @@ def bug_effects():
     return dict(re.findall(r'bug: "(\w+)",\s*about: "([^"]+)"', read("jepsen/src/run/bugs.rs")))
 
 
+def bugs_for_real_clusters():
+    """Returns the names of the bugs that don't need a fault of the simulation."""
+    simulated = re.findall(r'bug: "(\w+)",\s*about: "[^"]+",\s*needs_simulation: true', read("jepsen/src/run/bugs.rs"))
+    return set(bug_effects()) - set(simulated)
+
+
 def verdicts(counts):
     return ", ".join(f"{counts.get(verdict, 0):,} {verdict}" for verdict in ["valid", "unknown", "invalid"])
 
@@ -144,12 +150,12 @@ def readme(results):
     )
     text += causes(FAULTS, [run["seed"] for run in runs if run["result"] == "invalid"])
     if part := results.get("simulation"):
-        text += f"The [simulated runs]({SIMULATION}) cover {part['simulated_s'] / 3600:.1f} hours: {verdicts(part['verdicts'])}. "
+        text += f"The [simulated runs]({SIMULATION}) cover {part['operations']:,} operations: {verdicts(part['verdicts'])}. "
         text += causes(SIMULATION, part["invalid_seeds"])
     known, found = len(bug_effects()), len(bugs["runs"])
     text += (
         f"To validate these tests, {known} known bugs can be injected into the server. Runs on real clusters "
-        f"[found]({FAULTS}#injected-bugs) all {'of them' if found == known else f'{found} that existed'} at commit {bugs['commit']}."
+        f"[found]({FAULTS}#injected-bugs) {found} of them at commit {bugs['commit']}."
     )
     if part := results.get("simulated-bugs"):
         text += f" The simulation found {sum(bool(run['found']) for run in part['runs'])} of {len(part['runs'])}."

@@ -141,7 +141,8 @@ def next_seed(directory, first_seed):
 def gaps(name, runs, directory):
     """Yields everything that the runs of a part should cover, but don't."""
     if name.endswith("bugs"):
-        yield from sorted(set(docs_evidence.bug_effects()) - {run["bug"] for run in runs})
+        expected = docs_evidence.bugs_for_real_clusters() if name == "bugs" else set(docs_evidence.bug_effects())
+        yield from sorted(expected - {run["bug"] for run in runs})
     if name == "workloads":
         covered = {item for run in runs for item in [run["workload"], *run["fault_kinds"]]}
         for file in ["workloads.txt", "faults.txt"]:

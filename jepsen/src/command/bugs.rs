@@ -138,7 +138,8 @@ async fn search_for(
 
 fn parse_bugs(names: &str) -> Result<Vec<BugCase>> {
     if names == "all" {
-        return Ok(BUG_CASES.to_vec());
+        let cases = BUG_CASES.into_iter();
+        return Ok(cases.filter(|case| !case.needs_simulation).collect());
     }
     let known = BUG_CASES.map(|case| case.bug).join(", ");
     let find = |name: &str| {

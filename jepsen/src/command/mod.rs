@@ -516,8 +516,13 @@ fn print_list(capabilities: &Capabilities, nodes: usize) {
     }
     println!("\nInjected bugs (--bugs):");
     for case in BUG_CASES {
+        let limit = if case.needs_simulation {
+            "; only in the simulation"
+        } else {
+            ""
+        };
         println!(
-            "  {:<29} {} ({}, {})",
+            "  {:<29} {} ({}, {}{limit})",
             case.bug, case.about, case.workload, case.nemeses
         );
     }

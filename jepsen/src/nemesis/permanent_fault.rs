@@ -101,12 +101,15 @@ impl PermanentFault {
         }
     }
 
-    fn describe(&self) -> String {
+    fn describe(&self, is_simulated: bool) -> String {
         match self {
             Self::Kill(node) => format!("killed: {}", NodeList(&[*node])),
             Self::Pause(node) => format!("paused: {}", NodeList(&[*node])),
             Self::FullDisk(node) => format!("disk full: {}", NodeList(&[*node])),
-            Self::SickDisk(node, fault) => format!("sick disk ({fault:?}): {}", NodeList(&[*node])),
+            Self::SickDisk(node, fault) if is_simulated => {
+                format!("sick disk ({fault:?}): {}", NodeList(&[*node]))
+            }
+            Self::SickDisk(node, _) => format!("disk frozen: {}", NodeList(&[*node])),
             Self::CutLinks(cut) => format!("packets dropped: {}", PacketList(cut)),
         }
     }
@@ -159,13 +162,10 @@ pub(super) async fn inject(
     } else {
         PermanentFault::choose(&nodes, &mut rng)
     };
-    *what = fault.describe();
+    let is_simulated = context.simulator.is_some();
+    *what = fault.describe(is_simulated);
 
-    let max_gap = if context.simulator.is_some() {
-        MAX_GAP
-    } else {
-        REAL_MAX_GAP
-    };
+    let max_gap = if is_simulated { MAX_GAP } else { REAL_MAX_GAP };
     let mut clients = Vec::new();
     for node in (0..cluster.len()).filter(|node| fault.is_healthy(*node, cluster.len())) {
         clients.push((

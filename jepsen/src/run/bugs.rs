@@ -35,6 +35,8 @@ pub struct BugCase {
     pub environment: Option<(&'static str, &'static str)>,
     /// The anomalies that prove the bug. All other anomalies are ignored.
     pub shown_by: &'static [&'static str],
+    /// Whether the bug needs a fault that only the simulation can inject.
+    pub needs_simulation: bool,
 }
 
 impl BugCase {
@@ -70,6 +72,7 @@ const DEFAULT: BugCase = BugCase {
     deadline_ms: 4_000,
     environment: None,
     shown_by: &[],
+    needs_simulation: false,
 };
 
 /// Delays five percent of the coordinators by 4.5 seconds before they lock or commit the primary key. After
@@ -323,9 +326,12 @@ pub const BUG_CASES: [BugCase; 21] = [
         shown_by: &[NO_PROGRESS],
         ..DEFAULT
     },
+    // The simulation blocks every call of the store. A frozen real disk blocks only writes, and its leader can go on for a long
+    // time: it buffers them, and its followers are a majority.
     BugCase {
         bug: "StalledLeaderStays",
         about: "a leader whose disk hangs keeps its leadership",
+        needs_simulation: true,
         workload: WorkloadKind::Register,
         nemeses: "stalled-leader",
         seconds: 45,
