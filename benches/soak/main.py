@@ -102,9 +102,10 @@ class Soak:
         secret = self.cluster.sandbox.write("secret", "whsec_" + base64.b64encode(os.urandom(32)).decode())
         secret.chmod(0o600)
         target = [f"--to=http://127.0.0.1:{self.webhook.sockets[0].getsockname()[1]}/", f"--to-secret-file={secret}"]
-        self.sink = self.cluster.sandbox.spawn(
-            "sink", "kvorum", "sink", "run", "soak", f"--prefix={SINK_PREFIX}", *target
-        )
+        command = ["kvorum", "sink", "run", "soak", f"--prefix={SINK_PREFIX}", *target]
+        # The webhook must be able to answer while this command runs.
+        await asyncio.to_thread(self.cluster.sandbox.run, *command, "--first-run", "--once")
+        self.sink = self.cluster.sandbox.spawn("sink", *command)
 
     async def kill(self):
         index = report.VICTIMS[len(self.kills) % len(report.VICTIMS)]
