@@ -95,11 +95,11 @@ impl Replica {
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         self.check_leads()?;
+        let _running = self.running_commands.enter();
         let has_unreplicated_locks = self.has_unreplicated_locks();
         let mut replies = vec![ItemReply::SendAlone { blocked_by: None }; items.len()];
 
         let plan = self.plan_list(items, has_unreplicated_locks).await;
-        let _running = self.running_commands.enter();
         let outcomes = self.sequencer.execute_list(plan.commands, deadline).await?;
         let mut outcomes = outcomes.into_iter();
 

@@ -115,7 +115,7 @@ impl Replica {
         blocked_by: Option<BlockingLock>,
         deadlines: LockDeadlines,
     ) -> Result<Outcome> {
-        let _running = self.running_commands.enter();
+        let running = self.running_commands.enter();
         self.recent_writes.record_write(operation);
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
@@ -127,6 +127,7 @@ impl Replica {
         let queue = &self.sequencer.locks;
         // Few commands wait, so their future is boxed.
         let wait = |waiter, blocker| {
+            running.limit_to(operation);
             Box::pin(self.wait_and_execute(waiter, blocker, submission, deadlines))
         };
 

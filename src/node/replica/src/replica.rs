@@ -273,6 +273,7 @@ impl Replica {
         if !self.sequencer.locks.is_empty() {
             return None;
         }
+        let _running = self.running_commands.enter();
         let mut permit = None;
         if self.has_unreplicated_locks() {
             // With this deadline, the command doesn't wait.
@@ -280,7 +281,6 @@ impl Replica {
             permit = Some(Box::pin(admit).await?);
         }
 
-        let _running = self.running_commands.enter();
         self.recent_writes.record_write(operation);
         self.group.mark_used();
         let submission = Submission::new(id, operation);

@@ -127,9 +127,7 @@ async fn acquire(
     }
 
     if request.is_retry {
-        // If this takes too long, the transaction only risks another conflict.
-        let earlier_writes = reader.replica.running_commands.wait_for_earlier();
-        let _ = Box::pin(timeout_at(wait_deadline_from_now(reader), earlier_writes)).await;
+        Box::pin(acquirer.wait_for_earlier_writes(keys)).await;
     }
     let latest = reader.get_many(keys, ReadAt::Latest).await?;
 
@@ -206,6 +204,15 @@ impl LockAcquirer<'_> {
             wake_at = self.wait_deadline.min(Instant::now() + pause);
             checks_of_holder += 1;
         }
+    }
+
+    /// Waits for the writes that have passed the locks before these were taken. If this takes too long, the transaction only
+    /// risks another conflict.
+    async fn wait_for_earlier_writes(&self, keys: &[Bytes]) {
+        let locked: Vec<_> = keys.iter().map(|key| self.range_to_lock(key)).collect();
+        let commands = &self.reader.replica.running_commands;
+        let deadline = wait_deadline_from_now(self.reader);
+        let _ = timeout_at(deadline, commands.wait_for_earlier(&locked)).await;
     }
 
     /// Returns the range of the request if it has one, and otherwise the range that contains only `key`.
