@@ -179,7 +179,7 @@ impl RunningRestore<'_> {
         let remedy;
         if self.state.options.prefix.is_some() {
             cause = "it doesn't have their leases, and --prefix restores no leases".to_owned();
-            remedy = "restore into a new cluster without --prefix".to_owned();
+            remedy = "restore into a new cluster without --prefix, at the timestamp of a backup that has these leases".to_owned();
         } else {
             cause = format!("their leases ended before the next backup, at {}", last.ts);
             remedy = format!(
