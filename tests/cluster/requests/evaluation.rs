@@ -29,7 +29,14 @@ async fn a_panic_fails_only_its_command() {
         );
         before.and(after).expect("added");
         let error = failed.expect_err("the evaluation panics");
-        assert_eq!(error.kind, ErrorKind::Corrupt, "{error}");
+        // On a busy machine, the leader can change. The client then doesn't know the outcome of its first attempt.
+        let has_lost_reply = error.message.contains("one attempt got no reply");
+        let expected = if has_lost_reply {
+            ErrorKind::Undetermined
+        } else {
+            ErrorKind::Corrupt
+        };
+        assert_eq!(error.kind, expected, "{error}");
         assert!(
             error.message.contains("bug in kvorum. Nothing was done"),
             "{error}"
