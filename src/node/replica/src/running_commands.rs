@@ -8,7 +8,8 @@
 //! ```
 //!
 //! In a steady stream of writes, this could happen to every attempt of a transaction. So a retry waits for the earlier commands
-//! before it reads (rule R9 in docs/architecture/rules.md). A first attempt doesn't, because most of them use other keys.
+//! before it reads (rule R9 in docs/architecture/rules.md). A first attempt doesn't wait, because most commands use other keys.
+//! The wait is like a grace period of [read-copy-update](https://www.kernel.org/doc/html/latest/RCU/whatisRCU.html).
 //!
 //! A command with several keys may still be waiting for the unreplicated lock on another key. It isn't counted yet, so it can
 //! cause a further conflict.
@@ -33,7 +34,7 @@ struct Tickets {
 
 /// The keys whose locks wait for a command.
 enum CommandScope {
-    /// The command ends with its batch. Recording its keys would slow down every write.
+    /// The command is expected to end with its batch, so its keys are not recorded.
     AllKeys,
     /// The command has met the lock of a prepared transaction, so it may take seconds. The ranges are sorted and merged.
     Ranges(Vec<KeyRange>),

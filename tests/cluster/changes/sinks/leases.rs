@@ -10,7 +10,6 @@ use crate::support::Cluster;
 const WARNING: &str = "keys are copied without their leases";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --all"]
 async fn a_sink_warns_once_about_keys_that_it_copies_without_their_leases() -> Result<()> {
     let source = Cluster::start_single().await;
     let client = source.client().await;
