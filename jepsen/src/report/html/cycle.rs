@@ -22,7 +22,7 @@ const STEP: f64 = 96.0;
 /// The horizontal positions of the arrows that point down, and of the one that closes the cycle.
 const DOWN_X: f64 = 80.0;
 const BACK_X: f64 = 20.0;
-const LINE_CHARS: usize = 118;
+const LINE_CHARS: usize = 108;
 
 pub(super) fn draw(anomaly: &Anomaly, history: &History) -> Option<Picture> {
     let mut svg = String::new();
