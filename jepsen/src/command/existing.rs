@@ -189,6 +189,7 @@ impl ExistingArgs {
             tls,
             login,
             has_serializable_reads: self.serializable,
+            ignores_progress: true,
         })))
     }
 

@@ -34,6 +34,9 @@ pub struct EtcdOptions {
     pub login: Option<pb::AuthenticateRequest>,
     /// Whether a node may answer reads without asking a majority. The checker still requires linearizable results.
     pub has_serializable_reads: bool,
+    /// Whether watchers record only events. kvorum's progress notifications include all acknowledged writes. etcd doesn't
+    /// promise this: a member reports its own revision. etcd 3.4.23 even does so before it has sent the events.
+    pub ignores_progress: bool,
 }
 
 pub struct EtcdNodes {
@@ -131,6 +134,11 @@ impl EtcdNodes {
             keys,
             deadline,
         })
+    }
+
+    /// See [`EtcdOptions::ignores_progress`].
+    pub fn ignores_progress(&self) -> bool {
+        self.options.ignores_progress
     }
 
     /// Returns `key` and `range_end` for all keys under the prefix.

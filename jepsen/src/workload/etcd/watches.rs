@@ -10,8 +10,8 @@ use tonic::Streaming;
 
 use super::connection::{EtcdNodes, revision};
 use crate::history::{OpValue, RecordedChange, RecordedEvent};
+use crate::workload::RequestOutcome;
 use crate::workload::outcome::number;
-use crate::workload::{KeySpace, RequestOutcome};
 
 const RESUME_CHANCE: f64 = 0.1;
 
@@ -35,7 +35,7 @@ fn send(requests: &UnboundedSender<WatchRequest>, request: RequestUnion) {
 
 /// Adds the events of one response. If a revision is split over two responses, the checker reports it as reordered.
 fn record(
-    keys: &KeySpace,
+    nodes: &EtcdNodes,
     response: &WatchResponse,
     events: &mut Vec<RecordedEvent>,
 ) -> Result<(), Error> {
@@ -48,7 +48,7 @@ fn record(
         let mut changes = Vec::new();
         for kv in kvs {
             let key = String::from_utf8_lossy(&kv.key);
-            if let Some(key) = keys.name(&key)
+            if let Some(key) = nodes.keys.name(&key)
                 && key.starts_with(['r', 'i'])
             {
                 // A deleted key has the version 0.
@@ -67,7 +67,7 @@ fn record(
             });
         }
     }
-    if kvs.is_empty() && !response.created {
+    if kvs.is_empty() && !response.created && !nodes.ignores_progress() {
         events.push(RecordedEvent::Progress {
             at: revision(response.header).cast_unsigned(),
         });
@@ -82,7 +82,8 @@ impl ResumingWatcher {
     }
 
     /// Requests a progress notification. Returns the previous position as a `Progress` event, the events and periodic
-    /// notifications since then, and the requested notification, unless an error occurred before it.
+    /// notifications since then, and the requested notification, unless an error occurred before it. If notifications are
+    /// ignored, the requested one only ends the wait.
     pub async fn consume(
         &mut self,
         nodes: &EtcdNodes,
@@ -116,9 +117,13 @@ impl ResumingWatcher {
                     "the watch was cancelled: {response:?}"
                 )));
             }
-            record(&nodes.keys, &response, &mut events)?;
+            record(nodes, &response, &mut events)?;
             if response.watch_id == -1 {
-                self.after = revision(response.header);
+                if let Some(RecordedEvent::Progress { at } | RecordedEvent::Changes { at, .. }) =
+                    events.last()
+                {
+                    self.after = at.cast_signed();
+                }
                 self.call = Some((requests, responses));
                 return Ok(RequestOutcome::Ok(OpValue::Events(events), None));
             }
