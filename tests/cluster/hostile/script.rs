@@ -201,7 +201,10 @@ impl Attacker {
     fn print_costs(&self, began: Instant, used_mib: u64, what: &str) {
         let elapsed_ms = began.elapsed().as_millis();
         let put_ms = self.target.take_max_put_latency().as_millis();
-        println!("{elapsed_ms:>6} ms {used_mib:>4} MiB, slowest put {put_ms:>5} ms: {what}");
+        let threads = self.target.threads();
+        println!(
+            "{elapsed_ms:>6} ms {used_mib:>4} MiB {threads:>3} threads, slowest put {put_ms:>5} ms: {what}"
+        );
     }
 
     /// Returns `count` requests, whose numbers begin at `first`.

@@ -1,4 +1,4 @@
-//! The cluster under attack, and the three checks.
+//! The cluster under attack, and the checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ use crate::support::{TIMEOUT, WITH_ETCD, WITH_TEMPORAL, eventually};
 const LIMIT_MIB: u64 = 512;
 /// A node that needs more memory is killed, to protect the machine.
 const FATAL_MIB: u64 = 2048;
+/// Half of Tokio's threads for blocking work. If requests occupy all of them, writes can't be applied.
+const MAX_THREADS: u64 = 256;
 const ENVIRONMENT: [(&str, &str); 3] = [("KVORUM_MEMORY_MIB", "512"), WITH_ETCD, WITH_TEMPORAL];
 /// The pause between two puts of the bystander, and between two measurements of memory.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -40,17 +42,15 @@ pub const READER: &str = "reader";
 pub const ANONYMOUS: &str = "anonymous";
 const BYSTANDER: &str = "bystander";
 
-/// Returns a field of `/proc/PID/status` in MiB, or `None` if the process has ended.
-fn memory_mib(pid: u32, field: &str) -> Option<u64> {
+/// Returns a number from `/proc/PID/status`, or `None` if the process has ended.
+fn status_field(pid: u32, field: &str) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = text.lines().find(|line| line.starts_with(field))?;
-    Some(
-        line.split_whitespace()
-            .nth(1)?
-            .parse::<u64>()
-            .ok()?
-            .div_ceil(1024),
-    )
+    line.split_whitespace().nth(1)?.parse().ok()
+}
+
+fn memory_mib(pid: u32, field: &str) -> Option<u64> {
+    Some(status_field(pid, field)?.div_ceil(1024))
 }
 
 /// What the bystander has seen during a case.
@@ -315,7 +315,17 @@ impl Target {
         std::mem::take(&mut self.put_results.lock().max_latency)
     }
 
-    /// Checks the memory of the nodes, and the puts of the bystander. Returns the largest current memory in MiB.
+    /// Returns the largest number of threads in a running node. It includes those that have worked in the last ten
+    /// seconds, because Tokio keeps idle threads for this time.
+    pub fn threads(&self) -> u64 {
+        let pids = self.pids().into_iter();
+        let counts = pids.filter_map(|pid| status_field(pid, "Threads:"));
+        counts
+            .max()
+            .unwrap_or_else(|| self.abort("no node is running"))
+    }
+
+    /// Checks the memory and the threads of the nodes, and the puts of the bystander. Returns the largest current memory in MiB.
     pub fn check(&mut self, what: &str) -> u64 {
         let measure = |field| {
             let values: Option<Vec<u64>> = self
@@ -343,6 +353,15 @@ impl Target {
             );
         }
         self.peak_mib = self.peak_mib.max(peak_mib);
+
+        let threads = self.threads();
+        if threads > MAX_THREADS {
+            self.report(
+                &format!("the threads after {what}"),
+                &format!("a node has {threads} threads, but the limit is {MAX_THREADS}"),
+            );
+        }
+
         let failed_puts = std::mem::take(&mut self.put_results.lock().errors);
         if let Some(error) = failed_puts.first() {
             let problem = format!(

@@ -27,6 +27,9 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
 }
 
 /// Runs background work on a thread for blocking work, without a limit. `what` names it, as in "syncing the store".
+///
+/// The work continues if this future is dropped. So if a request can start it, `work` must own the permit or lock that
+/// limits it. Otherwise, a client that cancels its requests could occupy all threads.
 pub async fn run_blocking<T: Send + 'static>(
     what: &str,
     work: impl FnOnce() -> Result<T> + Send + 'static,

@@ -144,9 +144,9 @@ impl NodeLifecycle {
     }
 
     /// Compacts files for an operator; see [`Compactor::compact_now`](crate::maintenance::compaction::Compactor::compact_now).
+    /// The compaction continues if the caller is cancelled.
     pub async fn compact(&self, shard: Option<kvorum_types::ShardId>) -> Result<()> {
-        let running = self.running()?;
-        running.compactor.compact_now(&running.member, shard).await
+        self.running()?.compact(shard).await
     }
 
     /// Like [`client`](Self::client), but with the permissions of a user.

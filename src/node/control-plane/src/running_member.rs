@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::maintenance::compaction::Compactor;
@@ -47,7 +47,7 @@ use kvorum_routing::Dialer;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
-use kvorum_types::{ClusterId, Lock, NodeRecord, Result};
+use kvorum_types::{ClusterId, Error, Lock, NodeRecord, Result, ShardId};
 
 /// What a member shares with the rest of its node.
 pub struct NodeResources {
@@ -64,7 +64,7 @@ pub struct RunningMember {
     rows: Arc<InternalRows>,
     replicas: Arc<ReplicaManager>,
     placement: Arc<Placement>,
-    pub compactor: Arc<Compactor>,
+    compactor: Arc<Compactor>,
     pub admission: Arc<RequestAdmission>,
     pub delegated_clients: DelegatedClients,
     stopping: CancellationToken,
@@ -223,6 +223,27 @@ impl RunningMember {
         ));
         self.placement.start_tasks(stopping);
         task::spawn(txn_driver::run_recovery(node.rows.router.clone()));
+    }
+
+    /// Runs an operator's compaction in its own task, which ends only with the compaction or the member.
+    ///
+    /// Its steps run on other threads, and can't be interrupted. So a cancelled caller must not release its locks: a new
+    /// replica could then receive rows in files that are being deleted.
+    pub async fn compact(&self, shard: Option<ShardId>) -> Result<()> {
+        let compactor = self.compactor.clone();
+        let member = self.member.clone();
+        let (sender, outcome) = oneshot::channel();
+        self.spawn(async move {
+            let compacted = compactor.compact_now(&member, shard).await;
+            if let Err(Err(error)) = sender.send(compacted) {
+                tracing::warn!(%error, "a compaction has failed after its caller had disconnected");
+            }
+        });
+        outcome.await.map_err(|_| {
+            Error::unavailable(
+                "the node is stopping, so the compaction is incomplete: retry after its restart",
+            )
+        })?
     }
 
     /// Starts a task that is aborted when the member stops.

@@ -135,3 +135,34 @@ async fn wait_until_serving(core: &Arc<NodeLifecycle>) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use futures::future::select_all;
+    use kvorum_types::ErrorKind;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_compaction_keeps_its_locks_if_its_caller_is_cancelled() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let store = Embedded::open(directory.path()).await.expect("opened");
+        let member = store.core.member().expect("a member");
+
+        // A compaction can't end while this lock is held. So of two calls, one keeps running and the other is refused.
+        let blocked = member.replica_changes.lock().await;
+        let calls = [(); 2].map(|()| store.core.compact(None).boxed());
+        let (refused, _, running) = select_all(calls).await;
+        assert_eq!(refused.expect_err("refused").kind, ErrorKind::Conflict);
+
+        drop(running);
+        let next = tokio::time::timeout(OPEN_TIMEOUT, store.core.compact(None)).await;
+        let next = next.expect("no second compaction begins");
+        assert_eq!(next.expect_err("refused").kind, ErrorKind::Conflict);
+
+        drop(blocked);
+        drop(member);
+        store.close().await.expect("closed");
+    }
+}

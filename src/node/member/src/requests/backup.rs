@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use crate::internal_rows::{InternalRows, first_part};
 use kvorum_access::{AccessRules, TokenKey};
-use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert::{backup_row, printable};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::{v1, validate};
@@ -106,7 +105,8 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
         }
         Ok(reply)
     };
-    run_blocking("dividing a shard for a backup", search).await
+    let limit = &replica.context.read_limits().part_searches;
+    limit.run(search).await
 }
 
 /// Checks that a range is not empty, and is within one of the `accessible_ranges` or is the cluster version.

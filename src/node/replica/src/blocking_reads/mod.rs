@@ -37,6 +37,8 @@ pub struct ReadLimits {
     pub(crate) awaited_changes: BlockingReads,
     /// For the periodic comparison of replicas.
     pub checksums: BlockingReads,
+    /// For the searches that divide a shard for a backup. Each one keeps a core busy, with thousands of size estimates.
+    pub part_searches: BlockingReads,
 }
 
 impl Default for ReadLimits {
@@ -47,6 +49,7 @@ impl Default for ReadLimits {
             cold_gets: BlockingReads::new(16),
             awaited_changes: BlockingReads::new(workers.clamp(2, 16)),
             checksums: BlockingReads::new(4),
+            part_searches: BlockingReads::new(2),
         }
     }
 }
