@@ -8,6 +8,7 @@ use kvorum::client::{SagaFilter, SagaSchedule, SagaStart, SagaStatus};
 use kvorum_etcd::pb;
 use kvorum_etcd::pb::kv_client::KvClient as EtcdKvClient;
 use kvorum_etcd::pb::watch_client::WatchClient;
+use kvorum_types::codec::keyspace;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
@@ -136,6 +137,31 @@ async fn many_large_values_can_be_deleted_at_once() {
     );
     target.finish().await;
     assert_eq!(attacker.variables["deleted"], b"1400");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn many_searches_for_the_parts_of_a_backup_use_few_threads() {
+    // Two threads search. The others allow for the bystander's puts, and for the node's own work.
+    const MAX_NEW_THREADS: u64 = 12;
+    let mut attacker = Attacker::start(1).await;
+    attacker
+        .variables
+        .insert("user_keys".to_owned(), keyspace::user_key(b"").to_vec());
+    attacker
+        .run("prepare Kv/Put, copies 96 | key:r/@ value:<1M*x>")
+        .await;
+    let before = attacker.target.threads();
+
+    let divide = "backup{divide{start:$user_keys end:$user_keys~}}";
+    let attack = format!("attack Kv/Session, copies 32 | requests*20{{call:# {divide}}}");
+    attacker.run(&attack).await;
+    let after = attacker.target.threads();
+    assert!(
+        after <= before + MAX_NEW_THREADS,
+        "the node had {before} threads, and now has {after}"
+    );
+    attacker.target.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

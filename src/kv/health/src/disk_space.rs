@@ -16,7 +16,7 @@
 //! free           what the file system reports
 //! available      free - unapplied entries
 //! spare          free - unapplied entries + reserve file     determines the level of the disk
-//! replication    available - room for a flush of the store   limits the data that other nodes may send
+//! replication    available - room for a flush of the store   limits deletions, and the data that other nodes may send
 //! ```
 
 use bytes::Bytes;
@@ -27,6 +27,8 @@ use kvorum_types::{BatchStep, Operation, TxnWrite};
 const MIB: u64 = 1 << 20;
 /// The part of the reserve that a running node keeps for its next start.
 pub const START_RESERVE_BYTES: u64 = 8 * MIB;
+/// The space for one batch of deletions, which copies its small values to the log and to the history.
+const DELETION_BATCH_BYTES: u64 = 4 * MIB;
 
 /// How full a disk is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -51,6 +53,8 @@ pub struct DiskUsage {
     pub reserve_bytes: u64,
     /// The size of the log entries that have yet to be written to the store.
     pub unapplied_bytes: u64,
+    /// The size of the files of the Raft log.
+    pub log_bytes: u64,
     /// If the node is refusing log entries for lack of space: how much more space they need. Otherwise 0. Any other value
     /// makes the disk count as full.
     pub missing_bytes: u64,
@@ -71,17 +75,59 @@ impl DiskUsage {
         self.free_bytes.saturating_sub(self.unapplied_bytes)
     }
 
-    /// The space that entries and snapshots from other nodes may use. The rest is for a flush.
-    pub fn replication_bytes(self, log_bytes: u64) -> u64 {
+    /// The space that deletions, and entries and snapshots from other nodes, may use. The rest is for a flush.
+    pub fn replication_bytes(self) -> u64 {
         // A flush writes the rows in the store's write buffers to table files. Their size is estimated as that of four
-        // table files. But all of these rows are still in the log, so they can't exceed its size, `log_bytes`.
-        let unflushed_bytes = log_bytes.min(4 * self.table_file_bytes());
+        // table files. But all of these rows are still in the log, so they can't exceed its size.
+        let unflushed_bytes = self.log_bytes.min(4 * self.table_file_bytes());
         self.available_bytes().saturating_sub(unflushed_bytes)
     }
 
     /// The part of [`replication_bytes`](Self::replication_bytes) that a follower leaves for compactions when it catches up.
-    pub fn margin_bytes(self, log_bytes: u64) -> u64 {
-        (self.replication_bytes(log_bytes) / 2).min(12 * self.table_file_bytes())
+    pub fn margin_bytes(self) -> u64 {
+        (self.replication_bytes() / 2).min(self.compaction_bytes())
+    }
+
+    /// The space for the largest compaction. The store may begin one after any flush.
+    fn compaction_bytes(self) -> u64 {
+        12 * self.table_file_bytes()
+    }
+
+    /// The part of [`replication_bytes`](Self::replication_bytes) that deletions always leave, for the small
+    /// compactions that free their space.
+    pub fn floor_bytes(self) -> u64 {
+        2 * self.table_file_bytes()
+    }
+
+    /// Whether a further batch of deletions fits, beside a flush and the floor. The reserve doesn't count, because a
+    /// running node never releases all of it.
+    fn has_room_for_deletions(self) -> bool {
+        self.replication_bytes() >= self.floor_bytes() + DELETION_BATCH_BYTES
+    }
+
+    /// Whether deletions must wait until the node has freed space. `baseline_bytes` is the highest value of
+    /// [`replication_bytes`](Self::replication_bytes) since it last did that.
+    ///
+    /// Deletions may use a quarter of the baseline, but must leave the space for a compaction. If even the baseline lacks
+    /// that, only deletions can free the disk. They then proceed in steps of one table file.
+    pub fn pauses_deletions(self, baseline_bytes: u64) -> bool {
+        let after_quarter_bytes = baseline_bytes / 4 * 3;
+        let after_step_bytes = baseline_bytes.saturating_sub(self.table_file_bytes());
+        let safe_bytes = self.compaction_bytes() + DELETION_BATCH_BYTES;
+        let needed_bytes = safe_bytes.min(after_step_bytes).max(after_quarter_bytes);
+        self.replication_bytes() < needed_bytes || !self.has_room_for_deletions()
+    }
+
+    /// Estimates the usage after the log has grown to `log_bytes`. The new entries need their space once in the log, and
+    /// once more in the store.
+    #[must_use]
+    pub fn after_log_growth(self, log_bytes: u64) -> Self {
+        let added_bytes = log_bytes.saturating_sub(self.log_bytes);
+        Self {
+            free_bytes: self.free_bytes.saturating_sub(added_bytes),
+            unapplied_bytes: self.unapplied_bytes.saturating_add(added_bytes),
+            ..self
+        }
     }
 
     /// The disk is full below this spare space.
@@ -165,9 +211,15 @@ impl DiskUsage {
 
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
-        // A deletion helps if it adds a quarter to the spare space. If the disk lacks space to accept writes again, freeing
+        // Paused deletions create no further old versions, so there is no point in waiting for more.
+        if !self.has_room_for_deletions() {
+            return old_bytes > MIB;
+        }
+
+        // Between two pauses, deletions use up to a quarter of the space, and half of that becomes history. If this were not
+        // enough, the next deletions would begin with less space. If the disk lacks space to accept writes again, freeing
         // half of the shortfall is enough, too.
-        let mut useful_bytes = self.spare_bytes() / 4;
+        let mut useful_bytes = self.replication_bytes() / 8;
         if let Some(shortfall_bytes) = self.resume_bytes().checked_sub(self.spare_bytes()) {
             useful_bytes = useful_bytes.min(shortfall_bytes / 2);
         }
@@ -245,19 +297,20 @@ mod tests {
             free_bytes: 44 * MIB,
             reserve_bytes: 16 * MIB,
             unapplied_bytes: unapplied_mib * MIB,
+            log_bytes: 2 * unapplied_mib * MIB,
             missing_bytes: 0,
             min_free_bytes: None,
         });
         assert_eq!(
-            (idle.level(Normal), idle.replication_bytes(0)),
+            (idle.level(Normal), idle.replication_bytes()),
             (Normal, 44 * MIB)
         );
         assert_eq!(
-            (behind.level(Normal), behind.replication_bytes(60 * MIB)),
+            (behind.level(Normal), behind.replication_bytes()),
             (Full, 10 * MIB)
         );
         assert_eq!(
-            (idle.margin_bytes(0), behind.margin_bytes(60 * MIB)),
+            (idle.margin_bytes(), behind.margin_bytes()),
             (12 * MIB, 5 * MIB)
         );
         let refusing = DiskUsage {
@@ -268,6 +321,70 @@ mod tests {
             (refusing.level(Normal), refusing.resume_bytes()),
             (Full, 61 * MIB)
         );
+    }
+
+    /// Disks of all sizes, with little space left, and with or without a log.
+    fn nearly_full_disks() -> Vec<DiskUsage> {
+        let mut disks = Vec::new();
+        for total_mib in [175, 1024, 10 * 1024, 1024 * 1024] {
+            for free_mib in 0..1500 {
+                for log_mib in [0, 1, 3, 50, 300] {
+                    disks.push(DiskUsage {
+                        total_bytes: total_mib * MIB,
+                        free_bytes: free_mib * MIB,
+                        reserve_bytes: START_RESERVE_BYTES,
+                        unapplied_bytes: 0,
+                        log_bytes: log_mib * MIB,
+                        missing_bytes: 0,
+                        min_free_bytes: None,
+                    });
+                }
+            }
+        }
+        disks
+    }
+
+    /// Returns how many batches of deletions a disk accepts without a new measurement.
+    fn accepted_batches(measured: DiskUsage) -> u64 {
+        let pauses_after = |batches: &u64| {
+            let log_bytes = measured.log_bytes + batches * DELETION_BATCH_BYTES / 2;
+            let usage = measured.after_log_growth(log_bytes);
+            usage.pauses_deletions(measured.replication_bytes())
+        };
+        (0..1000).find(pauses_after).expect("deletions pause")
+    }
+
+    #[test]
+    fn deletions_leave_room_for_a_flush_and_a_compaction_or_take_a_single_step() {
+        for disk in nearly_full_disks() {
+            let batches = accepted_batches(disk);
+            assert_eq!(batches > 0, disk.has_room_for_deletions(), "{disk:?}");
+            if batches == 0 {
+                continue;
+            }
+
+            let file_bytes = disk.table_file_bytes();
+            let buffered_bytes = disk.log_bytes.min(4 * file_bytes);
+            let used_bytes = batches * DELETION_BATCH_BYTES;
+            let left_bytes = disk.free_bytes - buffered_bytes - used_bytes;
+            let is_single_step = used_bytes <= file_bytes + DELETION_BATCH_BYTES;
+            let needed_files = if is_single_step { 2 } else { 12 };
+            assert!(left_bytes >= needed_files * file_bytes, "{disk:?}");
+        }
+    }
+
+    #[test]
+    fn a_disk_without_room_for_deletions_discards_the_history_of_a_single_batch() {
+        let mut disks = nearly_full_disks();
+        disks.retain(|disk| !disk.has_room_for_deletions());
+        assert!(!disks.is_empty());
+        for disk in disks {
+            assert!(
+                disk.is_worth_discarding(DELETION_BATCH_BYTES / 2),
+                "{disk:?}"
+            );
+            assert!(!disk.is_worth_discarding(MIB), "{disk:?}");
+        }
     }
 
     #[test]
@@ -286,6 +403,7 @@ mod tests {
                 free_bytes,
                 reserve_bytes: 256 * MIB,
                 unapplied_bytes: 0,
+                log_bytes: 0,
                 missing_bytes: 0,
                 min_free_bytes: None,
             }

@@ -215,8 +215,10 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
     // Raft entries will need more space when they are applied. Count them before measuring the disk: an entry that is
     // applied in between then counts twice instead of not at all.
     let unapplied_bytes = multiraft.unapplied_bytes();
+    let log_bytes = multiraft.log_bytes();
     let usage = disk_space::measure(data_dir, min_free_bytes).map(|usage| DiskUsage {
         unapplied_bytes,
+        log_bytes,
         missing_bytes: multiraft.missing_disk_bytes(),
         ..usage
     });
@@ -225,10 +227,9 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
     // other nodes may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
     // The *floor* is the part that deletions must leave free on an exhausted disk. Margin and floor exist for
     // compactions, which need space for their new files before they can delete the old ones.
-    let log_bytes = multiraft.log_bytes();
-    let replication_bytes = usage.map(|usage| usage.replication_bytes(log_bytes));
-    let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
-    let floor_bytes = usage.map_or(0, |usage| 2 * usage.table_file_bytes());
+    let replication_bytes = usage.map(DiskUsage::replication_bytes);
+    let margin_bytes = usage.map_or(0, DiskUsage::margin_bytes);
+    let floor_bytes = usage.map_or(0, DiskUsage::floor_bytes);
     multiraft.set_disk_floor(floor_bytes);
     multiraft.set_disk_budget(replication_bytes, margin_bytes);
 

@@ -14,7 +14,8 @@
 //!
 //! A write has a *lasting* need for space, and is refused unless a majority of its shard's replicas have space. A deletion
 //! has only a *temporary* need, so deletions continue on a full disk. A deletion first writes tombstones, and frees
-//! space only later. So deletions pause if they have used a quarter of the spare space, or if almost none is available.
+//! space only later. So deletions pause if they have used a part of the space; see
+//! [`DiskUsage::pauses_deletions`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -42,8 +43,6 @@ const PROBE_BYTES: u64 = 1 << 20;
 /// A node that has stopped must not block writes, so its last report expires.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 const DELETION_PAUSE: Duration = Duration::from_millis(250);
-/// Below this free space, even deletions could stop the node.
-const MIN_DELETION_BYTES: u64 = 4 << 20;
 const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --prefix PREFIX`";
 
 /// Measures the file system of a data directory. Returns `None` if it doesn't report its size. Blocks.
@@ -65,6 +64,7 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
         free_bytes: stats.free_bytes,
         reserve_bytes: reserve_bytes.unwrap_or(0),
         unapplied_bytes: 0,
+        log_bytes: 0,
         missing_bytes: 0,
         min_free_bytes,
     })
@@ -214,9 +214,9 @@ impl FullDisk {
 pub struct LocalDisk {
     pub usage: Option<DiskUsage>,
     pub level: DiskLevel,
-    /// The spare space when the disk became full, or when the node last finished freeing space. Deletions may use a
-    /// quarter of it.
-    pub baseline_bytes: Option<u64>,
+    /// The highest [`DiskUsage::replication_bytes`] since the disk became full, or since the node last finished freeing
+    /// space. It limits the deletions.
+    baseline_bytes: u64,
 }
 
 impl LocalDisk {
@@ -227,11 +227,18 @@ impl LocalDisk {
             .map(|usage| usage.level(self.level))
             .unwrap_or_default();
 
-        if self.level != DiskLevel::Full {
-            self.baseline_bytes = None;
-        } else if self.baseline_bytes.is_none() {
-            self.baseline_bytes = usage.map(DiskUsage::spare_bytes);
-        }
+        self.baseline_bytes = match usage {
+            Some(usage) if self.level == DiskLevel::Full => {
+                self.baseline_bytes.max(usage.replication_bytes())
+            }
+            _ => 0,
+        };
+    }
+
+    /// Lets paused deletions continue, after the node has freed what it can.
+    pub fn reset_baseline(&mut self) {
+        self.baseline_bytes = 0;
+        self.update(self.usage);
     }
 
     /// Returns the report for the other nodes, or `None` if the disk is not full.
@@ -240,15 +247,10 @@ impl LocalDisk {
             return None;
         }
         let usage = self.usage?;
-
-        let has_used_quarter = self
-            .baseline_bytes
-            .is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
-        let pauses_deletions = has_used_quarter || usage.available_bytes() < MIN_DELETION_BYTES;
         Some(FullDisk {
             spare_bytes: usage.spare_bytes(),
             resume_bytes: usage.resume_bytes(),
-            pauses_deletions,
+            pauses_deletions: usage.pauses_deletions(self.baseline_bytes),
         })
     }
 }
@@ -312,9 +314,18 @@ impl DiskSpace {
         context: &NodeContext,
         needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
     ) -> Result<()> {
-        let full_disks = self.full_disks();
+        let mut full_disks = self.full_disks();
         if full_disks.is_empty() {
             return Ok(());
+        }
+
+        // Deletions can use up the space between two measurements. So count what this node has logged since the last one.
+        let mut own = self.own();
+        let log_bytes = context.multiraft().log_bytes();
+        own.usage = own.usage.map(|usage| usage.after_log_growth(log_bytes));
+        if let Some(disk) = own.if_full() {
+            full_disks.retain(|(node, _)| *node != context.record.id);
+            full_disks.push((context.record.id, disk));
         }
 
         // Check the lasting needs first, so that a write doesn't wait for its deletions if it will be refused anyway.

@@ -20,7 +20,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::compaction::Compactor;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage};
-use kvorum_member::disk_space::{DiskSpace, is_majority};
+use kvorum_member::disk_space::{DiskSpace, LocalDisk, is_majority};
 use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
@@ -92,10 +92,9 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             return;
         };
         match reclaimer.round(&member).await {
-            // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a quarter
-            // of the *baseline*, which is the spare space after the last round, and are then paused. Clearing the baseline
-            // makes the node measure it again, so that they can continue.
-            Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
+            // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a part
+            // of the space that the last round has left, and are then paused until the end of the next one.
+            Ok(()) => member.disk.own.send_modify(LocalDisk::reset_baseline),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
         sleep(PAUSE).await;
