@@ -168,7 +168,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until a node serves requests.
+    /// Waits until a node serves requests. A decommissioned node that the cluster has removed would never do so, and
+    /// therefore joins again as a new node.
     ///
     /// # Errors
     ///
@@ -176,6 +177,9 @@ impl TestCluster {
     pub async fn wait_serving(&self, node: usize, within: Duration) -> Result<()> {
         let until = Instant::now() + within;
         while !self.serves(node).await {
+            if self.is_leaving(node) {
+                self.rejoin_removed().await?;
+            }
             if Instant::now() > until {
                 return Err(HarnessError::Other(format!(
                     "node {} does not serve requests after {within:?}",
