@@ -150,7 +150,10 @@ def readme(results):
     )
     text += causes(FAULTS, [run["seed"] for run in runs if run["result"] == "invalid"])
     if part := results.get("simulation"):
-        text += f"The [simulated runs]({SIMULATION}) cover {part['operations']:,} operations: {verdicts(part['verdicts'])}. "
+        text += (
+            f"The [simulated runs]({SIMULATION}), at commit {part['commit']}, cover {part['operations']:,} operations: "
+            f"{verdicts(part['verdicts'])}. "
+        )
         text += causes(SIMULATION, part["invalid_seeds"])
     known, found = len(bug_effects()), len(bugs["runs"])
     text += (
