@@ -25,8 +25,9 @@ use crate::support::{TIMEOUT, WITH_ETCD, WITH_TEMPORAL, eventually};
 const LIMIT_MIB: u64 = 512;
 /// A node that needs more memory is killed, to protect the machine.
 const FATAL_MIB: u64 = 2048;
-/// Half of Tokio's threads for blocking work. If requests occupy all of them, writes can't be applied.
-const MAX_THREADS: u64 = 256;
+/// The limit in addition to one thread for each core. It is half of Tokio's threads for blocking work: if requests occupy
+/// all of these, writes can't be applied.
+const MAX_EXTRA_THREADS: u64 = 256;
 const ENVIRONMENT: [(&str, &str); 3] = [("KVORUM_MEMORY_MIB", "512"), WITH_ETCD, WITH_TEMPORAL];
 /// The pause between two puts of the bystander, and between two measurements of memory.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -355,10 +356,12 @@ impl Target {
         self.peak_mib = self.peak_mib.max(peak_mib);
 
         let threads = self.threads();
-        if threads > MAX_THREADS {
+        let cores = std::thread::available_parallelism().expect("a number of cores");
+        let max_threads = cores.get() as u64 + MAX_EXTRA_THREADS;
+        if threads > max_threads {
             self.report(
                 &format!("the threads after {what}"),
-                &format!("a node has {threads} threads, but the limit is {MAX_THREADS}"),
+                &format!("a node has {threads} threads, but the limit is {max_threads}"),
             );
         }
 
