@@ -22,13 +22,13 @@ const DISK_MIB: u64 = 192;
 const FULL_DISK: (&str, &str) = ("KVORUM_MIN_FREE_DISK_MIB", "1000000000");
 
 /// An ext4 file system on a loop device.
-struct SmallDisk {
+pub struct SmallDisk {
     mount: PathBuf,
     _dir: TempDir,
 }
 
 impl SmallDisk {
-    fn mount() -> Self {
+    pub fn mount() -> Self {
         Self::mount_with("")
     }
 
@@ -62,7 +62,7 @@ impl SmallDisk {
     }
 
     /// Checks that the node has applied and deleted most of its log. Until then, the free space changes by itself.
-    fn check_short_log(&self) -> Result<(), String> {
+    pub fn check_short_log(&self) -> Result<(), String> {
         let files = std::fs::read_dir(self.mount.join("data/log")).expect("a directory");
         let log_bytes: u64 = files
             .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
@@ -74,7 +74,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk as another program would.
-    fn fill(&self, left_mib: u64) {
+    pub fn fill(&self, left_mib: u64) {
         let mut file = std::fs::File::options()
             .create(true)
             .append(true)
@@ -83,8 +83,20 @@ impl SmallDisk {
         while self.free_bytes() > left_mib << 20 && file.write_all(&[1; 4096]).is_ok() {}
     }
 
+    /// Like [`fill`](Self::fill), but the node's reserve counts as free space. It exists until the disk is full.
+    pub fn fill_beside_reserve(&self, spare_mib: u64) {
+        let reserve = self.mount.join("data/reserve").metadata();
+        let reserve_mib = reserve.map_or(0, |file| file.len() >> 20);
+        self.fill(spare_mib.saturating_sub(reserve_mib));
+    }
+
+    /// Removes what [`fill`](Self::fill) has written.
+    pub fn free(&self) {
+        std::fs::remove_file(self.mount.join("other")).expect("removed");
+    }
+
     /// Starts a cluster whose last node has this disk.
-    async fn cluster(&self, count: usize) -> Cluster {
+    pub async fn cluster(&self, count: usize) -> Cluster {
         let machine = share_machine().await;
         let dir = tempfile::tempdir().expect("a directory");
         let mut nodes: Vec<_> = (1..=count)
@@ -110,14 +122,20 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Writes a mebibyte of values that can't be compressed.
-async fn write_mib(client: &Client, number: u64, value_bytes: usize) -> kvorum::Result<()> {
+/// Returns a mebibyte that can't be compressed.
+pub fn random_mib() -> Vec<u8> {
     let mut random = vec![0_u8; 1 << 20];
     std::io::Read::read_exact(
         &mut std::fs::File::open("/dev/urandom").expect("a device"),
         &mut random,
     )
     .expect("read");
+    random
+}
+
+/// Writes a mebibyte of values that can't be compressed.
+pub async fn write_mib(client: &Client, number: u64, value_bytes: usize) -> kvorum::Result<()> {
+    let random = random_mib();
     let put = |batch: Batch, (at, value): (usize, &[u8])| {
         batch.then_put(format!("old/{number:03}/{at}"), value.to_vec())
     };
@@ -208,14 +226,8 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
         .await;
     }
     catch_up(&cluster).await;
-    // However slowly the node compacts, it now can't get enough space without deletions. Its reserve counts as
-    // free space, and still exists if the disk has never been full.
-    let reserve_mib = disk
-        .mount
-        .join("data/reserve")
-        .metadata()
-        .map_or(0, |file| file.len() >> 20);
-    disk.fill(24 - reserve_mib);
+    // However slowly the node compacts, it now can't get enough space without deletions.
+    disk.fill_beside_reserve(24);
     wait_for_problem(small, ProblemKind::DiskFull).await;
     let status = small.status().await.expect("a status");
     assert!(
@@ -295,7 +307,7 @@ async fn as_root_a_node_starts_on_a_disk_that_another_program_has_filled() {
     assert!(client.delete("kept").await.expect("deleted").existed);
     eventually("the node shrinks its log", async || disk.check_short_log()).await;
 
-    std::fs::remove_file(disk.mount.join("other")).expect("removed");
+    disk.free();
     wait_until_healthy(&cluster.nodes).await;
     let data = cluster.nodes[0].data.to_str().expect("UTF-8");
     runbook::run(&cluster, "disk-full#Free or add space", &[("DATA", data)]).await;

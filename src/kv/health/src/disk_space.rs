@@ -16,7 +16,7 @@
 //! free           what the file system reports
 //! available      free - unapplied entries
 //! spare          free - unapplied entries + reserve file     determines the level of the disk
-//! replication    available - room for a flush of the store   limits deletions, and the data that other nodes may send
+//! usable         available - room for a flush of the store   limits log entries and snapshots
 //! ```
 
 use bytes::Bytes;
@@ -27,8 +27,9 @@ use kvorum_types::{BatchStep, Operation, TxnWrite};
 const MIB: u64 = 1 << 20;
 /// The part of the reserve that a running node keeps for its next start.
 pub const START_RESERVE_BYTES: u64 = 8 * MIB;
-/// The space for one batch of deletions, which copies its small values to the log and to the history.
-const DELETION_BATCH_BYTES: u64 = 4 * MIB;
+/// The space for one batch of deletions, which copies its small values to the log and to the history. A leader has this
+/// much [above the space that it keeps](DiskUsage::kept_bytes) unless its deletions are paused.
+pub const DELETION_BATCH_BYTES: u64 = 4 * MIB;
 
 /// How full a disk is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -75,17 +76,17 @@ impl DiskUsage {
         self.free_bytes.saturating_sub(self.unapplied_bytes)
     }
 
-    /// The space that deletions, and entries and snapshots from other nodes, may use. The rest is for a flush.
-    pub fn replication_bytes(self) -> u64 {
+    /// The space that log entries and snapshots may use. The rest is for a flush.
+    pub fn usable_bytes(self) -> u64 {
         // A flush writes the rows in the store's write buffers to table files. Their size is estimated as that of four
         // table files. But all of these rows are still in the log, so they can't exceed its size.
         let unflushed_bytes = self.log_bytes.min(4 * self.table_file_bytes());
         self.available_bytes().saturating_sub(unflushed_bytes)
     }
 
-    /// The part of [`replication_bytes`](Self::replication_bytes) that a follower leaves for compactions when it catches up.
+    /// The part of [`usable_bytes`](Self::usable_bytes) that a follower leaves for compactions when it catches up.
     pub fn margin_bytes(self) -> u64 {
-        (self.replication_bytes() / 2).min(self.compaction_bytes())
+        (self.usable_bytes() / 2).min(self.compaction_bytes())
     }
 
     /// The space for the largest compaction. The store may begin one after any flush.
@@ -93,7 +94,7 @@ impl DiskUsage {
         12 * self.table_file_bytes()
     }
 
-    /// The part of [`replication_bytes`](Self::replication_bytes) that deletions always leave, for the small
+    /// The part of [`usable_bytes`](Self::usable_bytes) that deletions always leave, for the small
     /// compactions that free their space.
     pub fn floor_bytes(self) -> u64 {
         2 * self.table_file_bytes()
@@ -102,11 +103,11 @@ impl DiskUsage {
     /// Whether a further batch of deletions fits, beside a flush and the floor. The reserve doesn't count, because a
     /// running node never releases all of it.
     fn has_room_for_deletions(self) -> bool {
-        self.replication_bytes() >= self.floor_bytes() + DELETION_BATCH_BYTES
+        self.usable_bytes() >= self.floor_bytes() + DELETION_BATCH_BYTES
     }
 
     /// Whether deletions must wait until the node has freed space. `baseline_bytes` is the highest value of
-    /// [`replication_bytes`](Self::replication_bytes) since it last did that.
+    /// [`usable_bytes`](Self::usable_bytes) since it last did that.
     ///
     /// Deletions may use a quarter of the baseline, but must leave the space for a compaction. If even the baseline lacks
     /// that, only deletions can free the disk. They then proceed in steps of one table file.
@@ -115,7 +116,19 @@ impl DiskUsage {
         let after_step_bytes = baseline_bytes.saturating_sub(self.table_file_bytes());
         let safe_bytes = self.compaction_bytes() + DELETION_BATCH_BYTES;
         let needed_bytes = safe_bytes.min(after_step_bytes).max(after_quarter_bytes);
-        self.replication_bytes() < needed_bytes || !self.has_room_for_deletions()
+        self.usable_bytes() < needed_bytes || !self.has_room_for_deletions()
+    }
+
+    /// The part of [`usable_bytes`](Self::usable_bytes) that the entries of this node's leaders must leave.
+    /// `baseline_bytes` is as for [`pauses_deletions`](Self::pauses_deletions), or 0 if the disk is not full.
+    ///
+    /// A pause only stops new requests, whose size is unknown until they are evaluated. This limit also holds for those
+    /// that have been accepted. It is the space for a compaction, but always allows one step above the floor.
+    pub fn kept_bytes(self, baseline_bytes: u64) -> u64 {
+        let baseline_bytes = baseline_bytes.max(self.usable_bytes());
+        let step_bytes = self.table_file_bytes() + DELETION_BATCH_BYTES;
+        let after_step_bytes = baseline_bytes.saturating_sub(step_bytes);
+        after_step_bytes.clamp(self.floor_bytes(), self.compaction_bytes())
     }
 
     /// Estimates the usage after the log has grown to `log_bytes`. The new entries need their space once in the log, and
@@ -219,7 +232,7 @@ impl DiskUsage {
         // Between two pauses, deletions use up to a quarter of the space, and half of that becomes history. If this were not
         // enough, the next deletions would begin with less space. If the disk lacks space to accept writes again, freeing
         // half of the shortfall is enough, too.
-        let mut useful_bytes = self.replication_bytes() / 8;
+        let mut useful_bytes = self.usable_bytes() / 8;
         if let Some(shortfall_bytes) = self.resume_bytes().checked_sub(self.spare_bytes()) {
             useful_bytes = useful_bytes.min(shortfall_bytes / 2);
         }
@@ -302,11 +315,11 @@ mod tests {
             min_free_bytes: None,
         });
         assert_eq!(
-            (idle.level(Normal), idle.replication_bytes()),
+            (idle.level(Normal), idle.usable_bytes()),
             (Normal, 44 * MIB)
         );
         assert_eq!(
-            (behind.level(Normal), behind.replication_bytes()),
+            (behind.level(Normal), behind.usable_bytes()),
             (Full, 10 * MIB)
         );
         assert_eq!(
@@ -349,7 +362,7 @@ mod tests {
         let pauses_after = |batches: &u64| {
             let log_bytes = measured.log_bytes + batches * DELETION_BATCH_BYTES / 2;
             let usage = measured.after_log_growth(log_bytes);
-            usage.pauses_deletions(measured.replication_bytes())
+            usage.pauses_deletions(measured.usable_bytes())
         };
         (0..1000).find(pauses_after).expect("deletions pause")
     }
@@ -370,6 +383,28 @@ mod tests {
             let is_single_step = used_bytes <= file_bytes + DELETION_BATCH_BYTES;
             let needed_files = if is_single_step { 2 } else { 12 };
             assert!(left_bytes >= needed_files * file_bytes, "{disk:?}");
+        }
+    }
+
+    #[test]
+    fn a_leader_keeps_room_for_a_compaction_or_takes_a_single_step_and_has_room_for_an_accepted_batch()
+     {
+        for disk in nearly_full_disks() {
+            let file_bytes = disk.table_file_bytes();
+            for used_mib in [0, 1, 3, 10, 100] {
+                let baseline_bytes = disk.usable_bytes() + used_mib * MIB;
+                let kept_bytes = disk.kept_bytes(baseline_bytes);
+                let is_single_step =
+                    baseline_bytes <= kept_bytes + file_bytes + DELETION_BATCH_BYTES;
+                let needed_files = if is_single_step { 2 } else { 12 };
+                assert!(kept_bytes >= needed_files * file_bytes, "{disk:?}");
+
+                let has_room = disk.usable_bytes() >= kept_bytes + DELETION_BATCH_BYTES;
+                assert!(
+                    has_room || disk.pauses_deletions(baseline_bytes),
+                    "{disk:?}"
+                );
+            }
         }
     }
 

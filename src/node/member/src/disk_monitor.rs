@@ -134,6 +134,8 @@ impl DiskMonitor {
             DiskPressure::Full
         };
         context.multiraft().set_disk_pressure(pressure);
+        let kept_bytes = self.space.own().kept_bytes();
+        context.multiraft().set_kept_disk_space(kept_bytes);
         self.report(context);
 
         let Some(usage) = usage else { return };
@@ -223,15 +225,15 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
         ..usage
     });
 
-    // Give the Raft groups three sizes. The *budget* (`replication_bytes`) is the space that entries and snapshots from
-    // other nodes may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
+    // Give the Raft groups three sizes. The *budget* (`usable_bytes`) is the space that entries and snapshots
+    // may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
     // The *floor* is the part that deletions must leave free on an exhausted disk. Margin and floor exist for
     // compactions, which need space for their new files before they can delete the old ones.
-    let replication_bytes = usage.map(DiskUsage::replication_bytes);
+    let usable_bytes = usage.map(DiskUsage::usable_bytes);
     let margin_bytes = usage.map_or(0, DiskUsage::margin_bytes);
     let floor_bytes = usage.map_or(0, DiskUsage::floor_bytes);
     multiraft.set_disk_floor(floor_bytes);
-    multiraft.set_disk_budget(replication_bytes, margin_bytes);
+    multiraft.set_disk_budget(usable_bytes, margin_bytes);
 
     if let Some(activity) = multiraft.store_activity() {
         publish_metrics(&activity);

@@ -16,6 +16,9 @@
 //! has only a *temporary* need, so deletions continue on a full disk. A deletion first writes tombstones, and frees
 //! space only later. So deletions pause if they have used a part of the space; see
 //! [`DiskUsage::pauses_deletions`].
+//!
+//! These checks precede the evaluation of a write, so they don't know its size. The leader later
+//! [reserves the space](kvorum_multiraft::Group::reserve_disk_space) for its log entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -214,7 +217,7 @@ impl FullDisk {
 pub struct LocalDisk {
     pub usage: Option<DiskUsage>,
     pub level: DiskLevel,
-    /// The highest [`DiskUsage::replication_bytes`] since the disk became full, or since the node last finished freeing
+    /// The highest [`DiskUsage::usable_bytes`] since the disk became full, or since the node last finished freeing
     /// space. It limits the deletions.
     baseline_bytes: u64,
 }
@@ -229,7 +232,7 @@ impl LocalDisk {
 
         self.baseline_bytes = match usage {
             Some(usage) if self.level == DiskLevel::Full => {
-                self.baseline_bytes.max(usage.replication_bytes())
+                self.baseline_bytes.max(usage.usable_bytes())
             }
             _ => 0,
         };
@@ -239,6 +242,12 @@ impl LocalDisk {
     pub fn reset_baseline(&mut self) {
         self.baseline_bytes = 0;
         self.update(self.usage);
+    }
+
+    /// See [`DiskUsage::kept_bytes`]. Returns 0 if the space is unknown.
+    pub fn kept_bytes(self) -> u64 {
+        self.usage
+            .map_or(0, |usage| usage.kept_bytes(self.baseline_bytes))
     }
 
     /// Returns the report for the other nodes, or `None` if the disk is not full.

@@ -1,23 +1,27 @@
-//! Keeps replication from filling the disk. Refusing the writes of clients is not enough: a follower that is behind
-//! still receives the writes that were accepted earlier.
+//! Keeps log entries and snapshots from filling the disk. Refusing the writes of clients is not enough: the size of a
+//! write is known only after its evaluation, and a follower that is behind still receives the writes that were accepted
+//! earlier.
 //!
 //! The node sets the *budget* after each measurement of its disk, and entries and snapshots take their space from it.
 //! An entry is written twice: to the log, and to the store. A snapshot needs its space once, and that of one more range
 //! while it is installed.
 //!
-//! Two parts of the budget are set aside:
+//! Three parts of the budget are set aside:
 //!
 //! - The *margin* is only for uncommitted entries, because their shard may need this node to commit them. Committed
 //!   entries and snapshots are the *backlog*: no commit waits for them, so they must leave the margin.
 //! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
 //!   data, such as deletions. Even these must leave the floor.
+//! - The *kept* space is what the entries of this node's own leaders must leave.
 //!
 //! Space is claimed in two ways. Entries and the chunks of snapshots *take* it: it is subtracted from the budget, until the
-//! next measurement replaces the budget. The installation of a snapshot *holds* it: it is counted separately, so it stays
-//! claimed across measurements, until its `SnapshotReservation` is dropped.
+//! next measurement replaces the budget. The installation of a snapshot, and a leader's entry, *hold* it: it is counted
+//! separately, so it stays claimed across measurements, until the reservation is dropped.
 //!
 //! For example, with a budget of 100 MB, a margin of 30 MB and 10 MB held, an append may take 90 MB if its entries are
 //! uncommitted, but only 60 MB if they are committed.
+
+use std::sync::Arc;
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -43,21 +47,23 @@ pub enum DiskPressure {
     Exhausted,
 }
 
-/// The disk space that entries and snapshots from other nodes may use.
+/// The disk space that entries and snapshots may use.
 #[derive(Default)]
-pub(super) struct DiskBudget(Mutex<BudgetState>);
+pub(super) struct DiskBudget(Arc<Mutex<BudgetState>>);
 
 #[derive(Default)]
 struct BudgetState {
     pressure: DiskPressure,
     /// The last measurement, less what has been accepted since. `None` if the space is unknown.
     left_bytes: Option<u64>,
-    /// The space that is held for the installation of snapshots.
+    /// The space that is held for the installation of snapshots, and for the entries of leaders.
     held_bytes: u64,
     /// The part of `left_bytes` that the backlog must leave.
     margin_bytes: u64,
     /// The part of `left_bytes` that deletions must leave on an exhausted disk.
     floor_bytes: u64,
+    /// The part of `left_bytes` that the entries of this node's leaders must leave.
+    kept_bytes: u64,
     last_refusal: Option<SpaceRefusal>,
     /// The number of installations of snapshots that have ended.
     installations: u64,
@@ -150,6 +156,41 @@ impl DiskBudget {
         state.take(size_bytes, backlog_bytes).is_ok()
     }
 
+    /// Holds the space for an entry that a leader on this node is about to propose.
+    ///
+    /// A refusal doesn't count towards [`missing_bytes`](Self::missing_bytes). Otherwise, one oversized request would make
+    /// the disk count as full for all others.
+    pub fn reserve_entry(
+        &self,
+        size_bytes: u64,
+    ) -> std::result::Result<EntryReservation, DiskShortage> {
+        if size_bytes < SMALL_APPEND_BYTES {
+            return Ok(EntryReservation(None));
+        }
+
+        // Each entry is written twice: to the log, and to the store.
+        let needed_bytes = 2 * size_bytes;
+        let mut state = self.0.lock();
+        if let Some(left_bytes) = state.left_bytes {
+            let room_bytes = left_bytes.saturating_sub(state.kept_bytes + state.held_bytes);
+            if needed_bytes > room_bytes {
+                return Err(DiskShortage {
+                    needed_bytes,
+                    room_bytes,
+                });
+            }
+        }
+        state.held_bytes += needed_bytes;
+        Ok(EntryReservation(Some(HeldSpace {
+            state: self.0.clone(),
+            size_bytes: needed_bytes,
+        })))
+    }
+
+    pub fn set_kept(&self, kept_bytes: u64) {
+        self.0.lock().kept_bytes = kept_bytes;
+    }
+
     pub fn set_floor(&self, floor_bytes: u64) {
         self.0.lock().floor_bytes = floor_bytes;
     }
@@ -225,6 +266,38 @@ impl DiskBudget {
             budget: self,
             size_bytes,
         })
+    }
+}
+
+/// The reason why a leader can't propose an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskShortage {
+    /// The space for the entry, in the log and in the store.
+    pub needed_bytes: u64,
+    /// The space that it could use now.
+    pub room_bytes: u64,
+}
+
+/// Holds the space for a leader's entry until it is dropped. A small entry holds none.
+#[must_use = "the space is held only until this is dropped"]
+pub struct EntryReservation(Option<HeldSpace>);
+
+struct HeldSpace {
+    state: Arc<Mutex<BudgetState>>,
+    size_bytes: u64,
+}
+
+impl Drop for EntryReservation {
+    fn drop(&mut self) {
+        let Some(held) = &self.0 else {
+            return;
+        };
+        // The last measurement may be older than the entry, so its space stays taken until the next one.
+        let mut state = held.state.lock();
+        state.held_bytes -= held.size_bytes;
+        if let Some(left_bytes) = &mut state.left_bytes {
+            *left_bytes = left_bytes.saturating_sub(held.size_bytes);
+        }
     }
 }
 
@@ -359,6 +432,35 @@ mod tests {
         budget.admit_chunk(5).expect_err("101 bytes don't fit");
         drop(held);
         budget.admit_chunk(10).expect("10 bytes are left");
+    }
+
+    #[test]
+    fn the_entries_of_leaders_share_the_space_until_a_measurement_includes_them() {
+        const MIB: u64 = 1 << 20;
+        let budget = DiskBudget::default();
+        let room_bytes = || {
+            budget
+                .reserve_entry(100 * MIB)
+                .err()
+                .map(|shortage| shortage.room_bytes)
+        };
+        assert_eq!(room_bytes(), None, "the space is unknown");
+
+        budget.set(Some(20 * MIB), 0);
+        budget.set_kept(12 * MIB);
+        let first = budget.reserve_entry(3 * MIB).expect("fits twice");
+        assert_eq!(room_bytes(), Some(2 * MIB));
+        budget.set(Some(20 * MIB), 0);
+        assert_eq!(room_bytes(), Some(2 * MIB), "the entry is not written yet");
+        drop(first);
+        assert_eq!(room_bytes(), Some(2 * MIB), "the entry is not measured yet");
+        budget.set(Some(17 * MIB), 0);
+        assert_eq!(room_bytes(), Some(5 * MIB));
+
+        budget.set(Some(0), 0);
+        assert!(budget.reserve_entry(SMALL_APPEND_BYTES - 1).is_ok());
+        assert!(budget.reserve_entry(SMALL_APPEND_BYTES).is_err());
+        assert_eq!(budget.missing_bytes(), 0);
     }
 
     #[test]

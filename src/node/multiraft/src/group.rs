@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Env, RaftCore};
-use super::disk_budget::SpaceBackoff;
+use super::disk_budget::{DiskShortage, EntryReservation, SpaceBackoff};
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::net::incoming_copy::IncomingCopy;
@@ -224,6 +224,19 @@ impl Group {
             .wait_for(is_replaced)
             .await
             .expect("`self` owns the sender");
+    }
+
+    /// Reserves this node's disk space for an entry of `size_bytes`, before it is proposed. Keep the result until the
+    /// proposal has ended. Entries of less than 64 KiB always fit.
+    ///
+    /// # Errors
+    ///
+    /// The entry doesn't fit, and must not be proposed: a write that fails for lack of space stops the node.
+    pub fn reserve_disk_space(
+        &self,
+        size_bytes: u64,
+    ) -> std::result::Result<EntryReservation, DiskShortage> {
+        self.env.disk_budget.reserve_entry(size_bytes)
     }
 
     /// Proposes an encoded `shard::ShardEntry` to Raft. Proposals enter the log in the order of the calls,

@@ -99,7 +99,7 @@ mod transport;
 mod types;
 
 pub use confirmation::LeaderReply;
-pub use disk_budget::DiskPressure;
+pub use disk_budget::{DiskPressure, DiskShortage, EntryReservation};
 pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};

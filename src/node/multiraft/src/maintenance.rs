@@ -13,7 +13,7 @@ use kvorum_types::Result;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MultiRaft {
-    /// Sets the disk space that entries and snapshots from other nodes may use from now on. `None` removes the limit.
+    /// Sets the disk space that entries and snapshots may use from now on. `None` removes the limit.
     /// Snapshots and committed entries must leave `margin_bytes` of it.
     pub fn set_disk_budget(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         self.env.disk_budget.set(available_bytes, margin_bytes);
@@ -22,6 +22,11 @@ impl MultiRaft {
     /// Sets the part of the disk budget that deletions must leave on an [exhausted](DiskPressure::Exhausted) disk.
     pub fn set_disk_floor(&self, floor_bytes: u64) {
         self.env.disk_budget.set_floor(floor_bytes);
+    }
+
+    /// Sets the part of the disk budget that the entries of this node's leaders must leave.
+    pub fn set_kept_disk_space(&self, kept_bytes: u64) {
+        self.env.disk_budget.set_kept(kept_bytes);
     }
 
     pub fn set_disk_pressure(&self, pressure: DiskPressure) {

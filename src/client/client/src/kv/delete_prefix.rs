@@ -25,7 +25,8 @@ impl Client {
     ///
     /// **This is not a transaction**: it reads up to 1,000 keys or 1 MiB of keys at a time, without their
     /// values, and deletes them in one batch for each shard. So readers see the keys disappear gradually. This
-    /// keeps memory use bounded and doesn't block other writes. To delete a few keys atomically, scan and
+    /// keeps memory use bounded and doesn't block other writes. If a batch doesn't fit on a nearly full disk, it
+    /// is divided. To delete a few keys atomically, scan and
     /// delete them in [`transact`](Self::transact).
     ///
     /// Concurrent writes have these effects:
@@ -130,12 +131,19 @@ impl Client {
 
     /// Deletes the keys at the start of `keys` that are in the same shard.
     async fn delete_in_first_shard(&self, keys: &[Bytes]) -> Result<DeletedBatch> {
+        let mut keys = keys;
         loop {
             let count = self.in_one_shard(keys);
             let error = match self.delete_batch(&keys[..count]).await {
                 Ok(batch) => return Ok(batch),
                 Err(error) => error,
             };
+
+            // A deletion needs space for a copy of each small value, so fewer keys may still fit.
+            if error.disk_full && count > 1 {
+                keys = &keys[..count / 2];
+                continue;
+            }
 
             // A batch is invalid if its keys are in several shards. If the shard map now has fewer of the keys in the
             // first shard, that shard was split, so retry with these keys.

@@ -123,6 +123,8 @@ async fn commit_checked(
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
             return to_reply(TxnResult::Aborted { reason });
         }
+        // The leader has refused to propose the command, and would refuse it again.
+        Some(Err(error)) if error.disk_full => return Err(error),
         // The command was sent, but has failed or has left the transaction undecided. The coordinator sends it again, and
         // the shard recognises the retry.
         Some(_) => true,

@@ -22,7 +22,9 @@ use super::queue::{BoxedCommand, CommandCaller, fail_all};
 use crate::barrier::{BarrierGuard, BatchOutcome};
 use crate::lock_queue::LockQueue;
 use crate::timestamps::UnconfirmedTimestamps;
-use kvorum_multiraft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
+use kvorum_multiraft::{
+    ApplyResponse, EntryReservation, Group, LeaderToken, Leadership, Proposal, ProposeError,
+};
 use kvorum_shard::CommandResult;
 use kvorum_types::{Decision, Error, NodeId, Operation, Outcome, Result, TxnCommand, TxnId};
 
@@ -186,7 +188,12 @@ impl InFlightBatch {
     ///
     /// `guard` keeps the batch in the *read barrier*, where reads that must see its writes wait for it. The outcome is
     /// `Known` once it is certain whether the entry took effect.
-    pub async fn complete_write(mut self, mut proposal: Proposal, guard: BarrierGuard) {
+    pub async fn complete_write(
+        mut self,
+        mut proposal: Proposal,
+        guard: BarrierGuard,
+        disk_space: EntryReservation,
+    ) {
         let proposed = Instant::now();
         let response = tokio::select! {
             response = &mut proposal => response,
@@ -197,6 +204,8 @@ impl InFlightBatch {
                 proposal.await
             }
         };
+        drop(disk_space);
+
         match response {
             Ok(ApplyResponse::Applied) => {
                 self.slot.duration = Some(proposed.elapsed());

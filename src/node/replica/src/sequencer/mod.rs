@@ -24,6 +24,7 @@
 //! ```
 
 mod deadlocks;
+mod disk_shortage;
 mod evaluation;
 mod in_flight;
 mod pacing;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::disk_shortage::{self, ShortageWarnings};
 use super::evaluation::{BatchEvaluator, Evaluation, run_blocking};
 use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck,
@@ -46,6 +47,7 @@ pub struct SequencerTask {
     previous: Option<PreviousBatch>,
     /// Runs the batches in flight.
     completions: task::SharedTask,
+    shortage_warnings: ShortageWarnings,
 }
 
 struct PreviousBatch {
@@ -88,6 +90,7 @@ impl SequencerTask {
             pipeline: watch::Sender::default(),
             previous: None,
             completions: task::SharedTask::default(),
+            shortage_warnings: ShortageWarnings::default(),
         }
     }
 
@@ -244,12 +247,22 @@ impl SequencerTask {
         let mut evaluation = match self.evaluate(token, batch.commands, newest_read).await {
             Ok(evaluation) => evaluation,
             Err(error) => {
-                self.pipeline
-                    .send_modify(|pipeline| pipeline.is_broken = true);
+                self.break_pipeline();
                 return fail_all(batch.callers, &error);
             }
         };
         let payload = evaluation.payload.take();
+
+        // No later batch may be evaluated on top of rows that are never proposed, so a refusal breaks the pipeline.
+        let disk_space = match self.group.reserve_disk_space(evaluation.size_bytes as u64) {
+            Ok(disk_space) => disk_space,
+            Err(shortage) => {
+                self.break_pipeline();
+                let shard = self.group.id();
+                self.shortage_warnings.warn(shard, shortage);
+                return disk_shortage::refuse(shard, shortage, &evaluation.commands, batch.callers);
+            }
+        };
 
         // The results may depend on the rows of earlier batches that are still in flight, and this leader may have been
         // replaced. So they are held back until they are *valid*: the batch's entry has been applied, or, if it has
@@ -271,7 +284,12 @@ impl SequencerTask {
         let proposal = self.group.propose(token, payload).await;
         kvorum_platform::reached("batch_proposed");
         self.completions
-            .run(in_flight.complete_write(proposal, guard));
+            .run(in_flight.complete_write(proposal, guard, disk_space));
+    }
+
+    fn break_pipeline(&self) {
+        self.pipeline
+            .send_modify(|pipeline| pipeline.is_broken = true);
     }
 
     /// Registers commands at the read barrier.
