@@ -31,6 +31,7 @@ use super::block_cache::BlockCache;
 use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
+use super::verified_scan::{self, VerifiedRows};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_rows::engine::{
     CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached,
@@ -403,8 +404,17 @@ impl TableReader<'_> {
     }
 
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.get_with(&self.options(), table, key)
+    }
+
+    fn get_with(
+        &self,
+        options: &ReadOptions,
+        table: &ColumnFamily,
+        key: &[u8],
+    ) -> Result<Option<Bytes>> {
         let _pending = self.pending.begin(1);
-        let value = self.db.get_cf_opt(table, key, &self.options());
+        let value = self.db.get_cf_opt(table, key, options);
         let value = value.map_err(|error| read_error(&error))?;
 
         // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
@@ -436,29 +446,54 @@ impl TableReader<'_> {
     }
 
     /// Returns the rows of a range, which must not be empty.
-    pub fn scan(
-        &self,
-        table: &ColumnFamily,
+    pub fn scan<'r>(
+        &'r self,
+        table: &'r ColumnFamily,
         range: &KeyRange,
         direction: Direction,
-    ) -> RowIter<'_> {
-        self.scan_with(self.options(), table, range, direction)
+    ) -> RowIter<'r> {
+        self.scan_with(|| self.options(), table, range, direction)
     }
 
     /// Like [`scan`](Self::scan), but reads larger parts of the files, and doesn't add them to the cache.
-    pub fn scan_bulk(
-        &self,
-        table: &ColumnFamily,
+    pub fn scan_bulk<'r>(
+        &'r self,
+        table: &'r ColumnFamily,
         range: &KeyRange,
         direction: Direction,
-    ) -> RowIter<'_> {
-        let mut options = self.options();
-        options.fill_cache(false);
-        options.set_readahead_size(BULK_READ_BYTES);
-        self.scan_with(options, table, range, direction)
+    ) -> RowIter<'r> {
+        let new_options = || {
+            let mut options = self.options();
+            options.fill_cache(false);
+            options.set_readahead_size(BULK_READ_BYTES);
+            options
+        };
+        self.scan_with(new_options, table, range, direction)
     }
 
-    fn scan_with(
+    fn scan_with<'r>(
+        &'r self,
+        new_options: impl Fn() -> ReadOptions,
+        table: &'r ColumnFamily,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'r> {
+        let mut options = new_options();
+        if !verified_scan::is_needed() {
+            return self.iterate(options, table, range, direction);
+        }
+
+        #[allow(deprecated, reason = "only old versions of RocksDB get this option")]
+        options.set_ignore_range_deletions(true);
+        let get_options = new_options();
+        Box::new(VerifiedRows {
+            candidates: self.iterate(options, table, range, direction),
+            exists: move |key: &[u8]| Ok(self.get_with(&get_options, table, key)?.is_some()),
+            max_skipped_rows: (self.tier == ReadTier::Memory).then_some(MAX_SKIPPED_ROWS),
+        })
+    }
+
+    fn iterate(
         &self,
         mut options: ReadOptions,
         table: &ColumnFamily,

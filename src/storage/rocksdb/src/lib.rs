@@ -36,6 +36,7 @@ mod staged_contents;
 mod staged_view;
 mod staging;
 mod throttle;
+mod verified_scan;
 mod write_back;
 mod writer_version;
 
