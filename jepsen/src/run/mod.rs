@@ -212,7 +212,11 @@ impl TestRun {
             .await?;
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
         let clock_faults = load.clock_faults();
-        let readiness = ReadinessMonitor::new(recorder.began(), Arc::clone(&clock_faults));
+        let readiness = ReadinessMonitor::new(
+            recorder.began(),
+            Arc::clone(&clock_faults),
+            workload.locked_range(),
+        );
         let ran = tokio::select! {
             ran = self.run_workload(&cluster, &load, &setup, &recorder, progress, &mut observations) => ran,
             never = monitor.watch(&cluster, setup.monitor_interval, &clock_faults) => match never {},

@@ -16,6 +16,8 @@
 //! to hear a majority, to apply an entry. A write has many steps in a row, so on an overloaded machine, it can take more
 //! than five seconds on a node that is rightly ready. The monitor therefore measures how slow the node is, and adds ten
 //! times the latency of its slowest successful reply to the limit. A node that replies quickly gains almost nothing.
+//!
+//! Nor does readiness promise that a key is not locked. So the probes avoid the ranges that the workload locks.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use futures::stream::FuturesUnordered;
 use kvorum_protocol::v1::kv_client::KvClient;
 use kvorum_protocol::v1::{self, GetStatusReply, Shard};
 use kvorum_tls::Connector;
+use kvorum_types::KeyRange;
 use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -58,16 +61,23 @@ pub(super) struct ReadinessMonitor {
     /// The start of the history.
     began: Instant,
     clock_faults: Arc<ClockFaults>,
+    /// See [`Workload::locked_range`](crate::workload::Workload::locked_range).
+    locked_range: Option<KeyRange>,
     found: Mutex<Vec<Anomaly>>,
     /// The longest time that a ready node has needed for all probes.
     slowest_service: Slowness,
 }
 
 impl ReadinessMonitor {
-    pub fn new(began: Instant, clock_faults: Arc<ClockFaults>) -> Self {
+    pub fn new(
+        began: Instant,
+        clock_faults: Arc<ClockFaults>,
+        locked_range: Option<KeyRange>,
+    ) -> Self {
         Self {
             began,
             clock_faults,
+            locked_range,
             found: Mutex::default(),
             slowest_service: Slowness::default(),
         }
@@ -104,6 +114,7 @@ impl ReadinessMonitor {
                 cluster,
                 node,
                 pause,
+                self.locked_range.as_ref(),
                 &self.clock_faults,
                 &self.slowest_service,
             )
@@ -130,11 +141,12 @@ async fn check(
     cluster: &TestCluster,
     node: usize,
     pause: Duration,
+    locked_range: Option<&KeyRange>,
     clock_faults: &ClockFaults,
     slowest_service: &Slowness,
 ) -> Option<String> {
     let status = cluster.status(node).await?;
-    let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
+    let mut claim = ReadinessClaim::begin(&status, locked_range, Instant::now())?;
     let endpoint = Connector::endpoint(&cluster.address(node)).ok()?;
     let client = KvClient::new(Connector::default().connect_lazy(&endpoint));
     let keyed = claim.keys.iter().flat_map(|key| {
@@ -301,13 +313,14 @@ enum ClaimOutcome {
 }
 
 impl ReadinessClaim {
-    fn begin(status: &GetStatusReply, now: Instant) -> Option<Self> {
-        let key_in = |shard: &Shard| {
-            let start = shard.start.clone().max(keyspace::user_key(b""));
-            let key = Bytes::from([&start[..], b"\0probe"].concat());
-            (key[0] == keyspace::USER && shard_contains(shard, &key)).then_some(key)
-        };
-        let keys = voting_shards(status).filter_map(key_in).collect();
+    fn begin(
+        status: &GetStatusReply,
+        locked_range: Option<&KeyRange>,
+        now: Instant,
+    ) -> Option<Self> {
+        let keys = voting_shards(status)
+            .filter_map(|shard| probe_key(shard, locked_range))
+            .collect();
         status.is_ready().then_some(Self {
             keys,
             since: now,
@@ -334,6 +347,16 @@ impl ReadinessClaim {
         self.confirmed = received;
         (sent - self.since > self.limit).then_some(ClaimOutcome::False)
     }
+}
+
+/// Returns a user's key in the shard that no workload writes or locks, if there is one.
+fn probe_key(shard: &Shard, locked_range: Option<&KeyRange>) -> Option<Bytes> {
+    let user_keys = KeyRange::prefix(keyspace::user_key(b""));
+    let range = KeyRange::new(shard.start.clone(), shard.end.clone()).intersect(&user_keys)?;
+    range.without(locked_range).into_iter().find_map(|part| {
+        let key = Bytes::from([&part.start[..], b"\0probe"].concat());
+        part.contains(&key).then_some(key)
+    })
 }
 
 fn voting_shards(status: &GetStatusReply) -> impl Iterator<Item = &Shard> {
@@ -374,7 +397,7 @@ mod tests {
     fn outcome(odd: Option<&GetStatusReply>, delay_ms: u64) -> (u64, ClaimOutcome) {
         let began = Instant::now();
         let usual = ready(&["", "\x02"]);
-        let mut claim = ReadinessClaim::begin(&usual, began).unwrap();
+        let mut claim = ReadinessClaim::begin(&usual, None, began).unwrap();
         let at = |ms| began + Duration::from_millis(ms);
         let observe = |ms| {
             let (status, delay_ms) = if ms == 3000 {
@@ -401,7 +424,7 @@ mod tests {
             problems: vec![v1::NodeProblem::default()],
             ..ready(&["", "\x02"])
         };
-        assert!(ReadinessClaim::begin(&unready, Instant::now()).is_none());
+        assert!(ReadinessClaim::begin(&unready, None, Instant::now()).is_none());
         for odd in [Some(&unready), Some(&ready(&[])), None] {
             assert_eq!(outcome(odd, 0), (3000, ClaimOutcome::Interrupted));
         }
@@ -425,7 +448,7 @@ mod tests {
 
         let began = Instant::now();
         let status = ready(&["", "\x02"]);
-        let mut claim = ReadinessClaim::begin(&status, began).unwrap();
+        let mut claim = ReadinessClaim::begin(&status, None, began).unwrap();
         claim.limit = slowness.limit();
         let is_false = |ms: &u64| {
             let now = began + Duration::from_millis(*ms);
@@ -445,8 +468,19 @@ mod tests {
     fn each_shard_with_users_keys_is_probed() {
         let status = ready(&["", "\x01", "\x01m", "\x02", "\x03"]);
         assert_eq!(
-            ReadinessClaim::begin(&status, Instant::now()).unwrap().keys,
+            ReadinessClaim::begin(&status, None, Instant::now())
+                .unwrap()
+                .keys,
             ["\x01\0probe", "\x01m\0probe"]
         );
+    }
+
+    #[test]
+    fn probes_avoid_the_range_that_the_workload_locks() {
+        let locked = KeyRange::new("\x01c", Some("\x01p".into()));
+        // The second shard is entirely in this range.
+        let status = ready(&["\x01", "\x01f", "\x01m", "\x01t", "\x02"]);
+        let claim = ReadinessClaim::begin(&status, Some(&locked), Instant::now()).unwrap();
+        assert_eq!(claim.keys, ["\x01\0probe", "\x01p\0probe", "\x01t\0probe"]);
     }
 }

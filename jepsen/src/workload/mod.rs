@@ -34,6 +34,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::{Client, Error};
+use kvorum_types::KeyRange;
 use kvorum_types::codec::keyspace;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
@@ -170,6 +171,12 @@ pub trait Workload: Send + Sync {
     /// Returns a key in the shard whose leader is the target of faults. The key includes its keyspace prefix.
     fn fault_target(&self) -> Bytes {
         keyspace::user_key(self.hot_key().as_bytes())
+    }
+
+    /// Returns the range in which the workload also locks keys that it never writes, for example by deleting a range.
+    /// The bounds include their keyspace prefix. Call this after [`connect`](Self::connect).
+    fn locked_range(&self) -> Option<KeyRange> {
+        None
     }
 
     /// Parses a stored value, as contained in changelog events.

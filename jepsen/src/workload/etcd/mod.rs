@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kvorum::{Client, Error};
 use kvorum_etcd::pb::compare::TargetUnion;
+use kvorum_types::KeyRange;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::{Mutex, Semaphore};
@@ -250,5 +251,10 @@ impl Workload for EtcdWorkload {
 
     fn hot_key(&self) -> String {
         self.registers.hot_key()
+    }
+
+    fn locked_range(&self) -> Option<KeyRange> {
+        let (_, items) = self.nodes.get()?;
+        Some(items.stored_range(&self.keys))
     }
 }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use kvorum::Error;
 use kvorum_etcd::pb::kv_client::KvClient;
 use kvorum_etcd::pb::{DeleteRangeRequest, RangeRequest};
+use kvorum_types::KeyRange;
+use kvorum_types::codec::keyspace;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
@@ -74,6 +76,12 @@ impl ItemKeys {
         keys.key_in(&format!("{bucket:02x}{mark}"), &format!("i{item:03}"))
     }
 
+    /// Returns the range of all items, with the keyspace prefix.
+    pub fn stored_range(&self, keys: &KeySpace) -> KeyRange {
+        let stored_key = |item| keyspace::user_key(self.key(keys, item).as_bytes());
+        KeyRange::new(stored_key(0), Some(stored_key(ITEMS)))
+    }
+
     /// Returns `key` and `range_end` for the argument of a request. Without an argument, they cover all keys.
     pub fn bounds(&self, nodes: &EtcdNodes, argument: &OpValue) -> [Bytes; 2] {
         if *argument == OpValue::Nil {
@@ -129,5 +137,31 @@ impl ItemKeys {
             OpValue::fields([("keys", keys)]),
             Some(at.cast_unsigned()),
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::workload::split_keys;
+
+    #[test]
+    fn the_stored_range_crosses_a_shard_boundary_and_covers_every_deletion() {
+        let keys = KeySpace::default();
+        let split_keys = split_keys(4);
+        let items = ItemKeys::new(&split_keys);
+        let stored_range = items.stored_range(&keys);
+        assert!(stored_range.contains(&keyspace::user_key(split_keys[0].as_bytes())));
+
+        let mut rng = SmallRng::seed_from_u64(1);
+        for _ in 0..1000 {
+            let argument = request(Function::Delete, &mut rng).value;
+            let bound =
+                |name| keyspace::user_key(items.key(&keys, argument.field(name)).as_bytes());
+            let deleted = KeyRange::new(bound("from"), Some(bound("to")));
+            assert!(stored_range.covers(&deleted), "{argument:?}");
+        }
     }
 }
