@@ -17,12 +17,13 @@ use crate::{Error, Result};
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The version of the first release. A cluster has it until it stores another one.
+    /// The version of the first release. Every build reads the data of this version and of all later ones.
     pub const FIRST: Self = Self(1);
-    /// The oldest version that this build supports. New clusters begin with it.
-    pub const OLDEST: Self = Self::FIRST;
+    /// The oldest version at which nodes of this build run. New clusters begin with it, and older data directories
+    /// get it at their first start.
+    pub const OLDEST: Self = Self(2);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self(2);
 
     /// Converts a number that `sender` has sent.
     ///
@@ -42,7 +43,7 @@ impl ClusterVersion {
 
 impl Default for ClusterVersion {
     fn default() -> Self {
-        Self::FIRST
+        Self::OLDEST
     }
 }
 
@@ -79,7 +80,17 @@ impl SupportedVersions {
         })
     }
 
-    /// Checks that `program`, which supports these versions, can use `data`, which has `version`.
+    /// Checks that `program`, which supports these versions, can read `data`, a data directory or a backup.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the program is too old.
+    pub fn check_stored(self, program: &str, data: &str, version: ClusterVersion) -> Result<()> {
+        let min = ClusterVersion::FIRST;
+        Self { min, ..self }.check(program, data, version)
+    }
+
+    /// Checks that `program`, which supports these versions, can work with `data`, which has `version`.
     ///
     /// # Errors
     ///
@@ -93,7 +104,7 @@ impl SupportedVersions {
             )
         } else if version < min {
             let advice = format!(
-                "first upgrade the cluster to version {min} with an earlier release of kvorum"
+                "stop all nodes of the cluster, and then start them with a release that supports version {min}"
             );
             (format!("from {min}"), advice)
         } else {

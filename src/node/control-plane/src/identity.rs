@@ -100,7 +100,8 @@ pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Returns the cluster version of a member, which stores each new version in `data_dir`.
+/// Returns the cluster version of a member, which stores each new version in `data_dir`. A directory with an older
+/// version than the oldest supported one is raised to that version.
 pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<StoredVersion> {
     let identity = open(data_dir, supported)?;
     let data_dir = data_dir.to_owned();
@@ -112,23 +113,39 @@ pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<S
         };
         write(&data_dir, &raised)
     };
-    Ok(StoredVersion::new(stored, supported, store))
+    let version = StoredVersion::new(stored, supported, store);
+    version.raise(supported.min)?;
+    Ok(version)
 }
 
 /// Fails with `Denied` if the directory belongs to an unsupported version. Call this before anything in the directory is
 /// changed. [`open`] reports all other problems.
 pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()> {
+    if declared_version(data_dir, supported)? == Some(ClusterVersion::FIRST) {
+        #[cfg(feature = "rocksdb")]
+        crate::prerelease::refuse_directory(data_dir)?;
+    }
+    Ok(())
+}
+
+/// Returns the newest version that an intact identity file has. Fails with `Denied` if it is not supported.
+fn declared_version(
+    data_dir: &Path,
+    supported: SupportedVersions,
+) -> Result<Option<ClusterVersion>> {
+    let mut newest = None;
     for name in [FILE_NAME, COPY_NAME] {
         match read_file(&data_dir.join(name)) {
             Ok(Some(identity)) => {
                 let directory = format!("the data directory {}", data_dir.display());
-                supported.check("this program", &directory, identity.version)?;
+                supported.check_stored("this program", &directory, identity.version)?;
+                newest = newest.max(Some(identity.version));
             }
             Err(error) if error.kind == ErrorKind::Denied => return Err(error),
             _ => {}
         }
     }
-    Ok(())
+    Ok(newest)
 }
 
 /// Reads the identity of a data directory without changing anything. Returns `None` if the directory is new.
@@ -138,7 +155,7 @@ pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()
 /// `Denied` if its version is not supported. `Corrupt` if `node.json` is damaged, outdated or missing. `Unavailable` if it
 /// can't be read.
 pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Identity>> {
-    check_version(data_dir, supported)?;
+    declared_version(data_dir, supported)?;
     let path = data_dir.join(FILE_NAME);
     let original = read_file(&path);
     // A bad copy is replaced at the next start.
@@ -428,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_only_rises_and_excludes_programs_that_are_too_old_or_too_new() {
+    fn the_version_only_rises_and_excludes_programs_that_are_too_old() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path();
         let versions = |min, max| SupportedVersions {
@@ -451,12 +468,6 @@ mod tests {
         stored.raise(ClusterVersion(3)).expect("raised");
         stored.raise(ClusterVersion(2)).expect("ignored");
 
-        let error = open(path, versions(4, 5)).expect_err("too new");
-        assert!(
-            error
-                .message
-                .contains("has version 3, but this program supports only cluster versions from 4")
-        );
         for outdated in [FILE_NAME, COPY_NAME] {
             fs::write(path.join(outdated), &first).expect("written");
             let error = open(path, versions(1, 2)).expect_err("too old");
@@ -468,6 +479,11 @@ mod tests {
                 ClusterVersion(3)
             );
         }
+
+        let stored = stored_version(path, versions(4, 5)).expect("older data opens");
+        assert_eq!(stored.get(), ClusterVersion(4));
+        open(path, versions(1, 3))
+            .expect_err("the directory has the oldest version of its last node");
     }
 
     #[test]

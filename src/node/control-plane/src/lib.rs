@@ -27,6 +27,8 @@ pub mod membership;
 pub mod offline;
 pub mod peer_client;
 pub mod placement;
+#[cfg(feature = "rocksdb")]
+mod prerelease;
 mod replica_manager;
 pub mod replica_problems;
 mod running_member;

@@ -62,10 +62,11 @@ impl SystemRecords<'_> {
         }
     }
 
+    /// Returns the cluster version. It is stored only after it has risen above the oldest one.
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
         let key = keyspace::CLUSTER_VERSION.into();
-        let version = self.find(&key, "the cluster version").await?;
-        Ok(version.unwrap_or_default())
+        let stored: Option<ClusterVersion> = self.find(&key, "the cluster version").await?;
+        Ok(stored.unwrap_or_default().max(ClusterVersion::OLDEST))
     }
 
     /// Returns all records of a range, in key order and from one snapshot. The keys are returned without the

@@ -72,8 +72,9 @@ macro_rules! stored {
 
             $(#[test]
             fn $name() {
-                kvorum_test_support::formats::check::<$name>(
+                kvorum_test_support::formats::check_stored::<$name>(
                     stringify!($name),
+                    <$name as $crate::codec::Stored>::VERSION,
                     $crate::codec::encode,
                     |bytes| $crate::codec::decode(bytes, "a sample").ok(),
                 );

@@ -64,6 +64,7 @@ impl Connection {
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
         match self.latest_value(keyspace::CLUSTER_VERSION.into()).await? {
             Some(value) => codec::decode(&value, "the cluster version"),
+            // The nodes of the first version have no record of it.
             None => Ok(ClusterVersion::FIRST),
         }
     }

@@ -243,7 +243,7 @@ impl Manifest {
     /// continues a sentence that begins with the file's name.
     pub fn decode(json: &[u8]) -> Result<Self> {
         let ManifestVersion { cluster_version } = serde_json::from_slice(json).map_err(damaged)?;
-        SupportedVersions::ALL.check(
+        SupportedVersions::ALL.check_stored(
             "this program",
             "can't be used: the backup",
             cluster_version,

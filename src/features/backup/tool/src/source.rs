@@ -38,7 +38,7 @@ impl BackupSource<'_> {
     pub(crate) async fn cluster_version(self) -> Result<ClusterVersion> {
         let version = match self {
             Self::Cluster(client) => client.connection().cluster_version().await?,
-            Self::Fixed { version, .. } => version,
+            Self::Fixed { version, .. } => version.max(ClusterVersion::OLDEST),
         };
         SupportedVersions::ALL
             .check("this program", "the cluster", version)

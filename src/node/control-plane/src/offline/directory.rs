@@ -53,6 +53,8 @@ impl OfflineDirectory {
             )));
         }
 
+        identity::check_version(path, SupportedVersions::ALL)?;
+
         // A running node has an exclusive lock on this file of RocksDB.
         let lock = match File::open(identity::store_dir(path).join("LOCK")) {
             Ok(file) => Some(file),

@@ -9,4 +9,5 @@ mod recover;
 mod survivors;
 
 pub use check::{DirectoryReport, DirectorySummary, StoredReplicaSummary, check_directory};
+pub(crate) use directory::store_options;
 pub use survivors::{RangeSource, SurvivingData};

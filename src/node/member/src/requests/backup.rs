@@ -46,6 +46,9 @@ pub async fn read(
     deadline: Instant,
 ) -> Result<v1::BackupReply> {
     let range = KeyRange::new(read.start, Some(read.end));
+    if range == KeyRange::single(keyspace::CLUSTER_VERSION.into()) {
+        return read_cluster_version(rows, deadline).await;
+    }
     check_readable(&range)?;
 
     let at = match read.at_ts {
@@ -63,6 +66,21 @@ pub async fn read(
     Ok(v1::BackupReply {
         rows: backup_rows.collect::<Result<_>>()?,
         next: page.next,
+        ..Default::default()
+    })
+}
+
+/// Returns the cluster version as a row, whether or not it is stored.
+async fn read_cluster_version(rows: &InternalRows, deadline: Instant) -> Result<v1::BackupReply> {
+    let system = rows.system()?;
+    let version = rows.records(&system, deadline).cluster_version().await?;
+    let row = v1::BackupRow {
+        key: keyspace::CLUSTER_VERSION.into(),
+        value: Some(codec::encode(&version).into()),
+        ..Default::default()
+    };
+    Ok(v1::BackupReply {
+        rows: vec![row],
         ..Default::default()
     })
 }
@@ -109,12 +127,10 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
     limit.run(search).await
 }
 
-/// Checks that a range is not empty, and is within one of the `accessible_ranges` or is the cluster version.
+/// Checks that a range is not empty, and is within one of the `accessible_ranges`.
 fn check_readable(range: &KeyRange) -> Result<()> {
-    let cluster_version = KeyRange::single(keyspace::CLUSTER_VERSION.into());
     let is_accessible = accessible_ranges().any(|accessible| accessible.covers(range));
-    let is_readable = is_accessible || cluster_version.covers(range);
-    if range.is_empty() || !is_readable {
+    if range.is_empty() || !is_accessible {
         return Err(not_in_backups(&range.start));
     }
     Ok(())

@@ -140,6 +140,19 @@ impl AppliedRecord {
         }
         Ok(Some(record))
     }
+
+    /// Whether a group's record ends where its lineage should begin, as those of builds before the first release do.
+    pub fn any_lacks_lineage(engine: &dyn Engine) -> Result<bool> {
+        const EMPTY_LIST: &[u8] = &[0];
+        for group in super::bootstrap::groups_with(engine, RecordKind::Applied)? {
+            let stored = engine.get(Family::Group, &keys::record(group, RecordKind::Applied))?;
+            let completed = [&stored.unwrap_or_default()[..], EMPTY_LIST].concat();
+            if codec::decode::<Self>(&completed, "the applied record of a group").is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Copies a new Raft membership to the state of the shard.

@@ -415,8 +415,16 @@ fn check_cluster_version(version: ClusterVersion) -> Result<()> {
     if (oldest..=newest).contains(&version) || is_simulated {
         return Ok(());
     }
+    let problem = if version < oldest {
+        format!(
+            "nodes of this release need at least version {oldest}. Nothing was changed: create a backup, stop all nodes, \
+             and start them with this release and without this option"
+        )
+    } else {
+        format!("this release supports only the versions up to {newest}")
+    };
     Err(Error::invalid(format!(
-        "--max-cluster-version is {version}, but this release supports only the versions {oldest} to {newest}"
+        "--max-cluster-version is {version}, but {problem}"
     )))
 }
 

@@ -6,16 +6,37 @@ mod sampler;
 #[cfg(test)]
 mod tests;
 
+use std::fs;
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
-use kvorum_types::codec;
+use kvorum_types::{ClusterVersion, codec};
 use sampler::Schema;
 
 /// The start of a line with an encoded sample.
 const SAMPLE: &str = "= ";
+/// The start of the names of formats that are only sent.
+const MESSAGE: &str = "message-";
+
+/// Like [`check`], for the format `version` of a stored type. A type and its copy for an old version, such as `Lease` and
+/// `LeaseV1`, use the same files: `Lease` for version 1, and `LeaseV2` for version 2.
+pub fn check_stored<T: DeserializeOwned>(
+    type_name: &str,
+    version: u8,
+    encode: fn(&T) -> Vec<u8>,
+    decode: fn(&[u8]) -> Option<T>,
+) {
+    let suffix = format!("V{version}");
+    let base = type_name.strip_suffix(&suffix).unwrap_or(type_name);
+    let name = match version {
+        1 => base.to_owned(),
+        _ => format!("{base}{suffix}"),
+    };
+    check(&name, encode, decode);
+}
 
 /// Compares the format of `T` with the file `stored-formats/NAME` of the crate whose tests are running.
 pub fn check<T: DeserializeOwned>(
@@ -24,14 +45,19 @@ pub fn check<T: DeserializeOwned>(
     decode: fn(&[u8]) -> Option<T>,
 ) {
     let round_trips = |bytes: &[u8]| decode(bytes).is_some_and(|value| encode(&value) == bytes);
-    compare(name, &describe(encode), &round_trips);
+    let actual = describe(encode);
+    compare(name, &actual, &|golden| {
+        broken_line(golden, &actual, &round_trips).map(str::to_owned)
+    });
 }
 
 /// Like [`check`], for a value that is only sent. Its file is `stored-formats/message-NAME`.
 pub fn check_message<T: serde::Serialize + DeserializeOwned>(name: &str) {
-    check::<T>(&format!("message-{name}"), codec::encode_message, |bytes| {
-        codec::decode_message(bytes, "a sample").ok()
-    });
+    check::<T>(
+        &format!("{MESSAGE}{name}"),
+        codec::encode_message,
+        |bytes| codec::decode_message(bytes, "a sample").ok(),
+    );
 }
 
 /// Like [`check_message`], with the type as an argument.
@@ -39,13 +65,37 @@ pub fn check_message_of<T: serde::Serialize + DeserializeOwned>(name: &str, _: P
     check_message::<T>(name);
 }
 
-/// Like [`check`], for a file in JSON.
+/// Like [`check`], for a file in JSON. The type may gain fields that have a default.
 pub fn check_json<T: serde::Serialize + DeserializeOwned>(name: &str) {
-    check::<T>(
-        name,
-        |value| serde_json::to_vec(value).expect("encodes"),
-        |json| serde_json::from_slice(json).ok(),
-    );
+    let keeps_all_fields = |json: &[u8]| {
+        let rewritten = serde_json::from_slice::<T>(json).and_then(serde_json::to_value);
+        match (rewritten, serde_json::from_slice(json)) {
+            (Ok(rewritten), Ok(original)) => contains_json(&rewritten, &original),
+            _ => false,
+        }
+    };
+    let actual = describe::<T>(|value| serde_json::to_vec(value).expect("encodes"));
+    compare(name, &actual, &|golden| {
+        let samples = golden.lines().filter(|line| line.starts_with(SAMPLE));
+        let mut broken = samples.filter_map(|line| broken_line(line, "", &keeps_all_fields));
+        broken.next().map(str::to_owned)
+    });
+}
+
+/// Whether `whole` equals `part`, apart from additional fields of objects.
+fn contains_json(whole: &Value, part: &Value) -> bool {
+    match (whole, part) {
+        (Value::Object(whole), Value::Object(part)) => part.iter().all(|(name, field)| {
+            whole
+                .get(name)
+                .is_some_and(|other| contains_json(other, field))
+        }),
+        (Value::Array(whole), Value::Array(part)) => {
+            let mut pairs = whole.iter().zip(part);
+            whole.len() == part.len() && pairs.all(|(whole, part)| contains_json(whole, part))
+        }
+        _ => whole == part,
+    }
 }
 
 /// Like [`check`], for a format that is written without serde. Each sample has a label.
@@ -53,7 +103,10 @@ pub fn check_samples(name: &str, samples: &[(&str, Vec<u8>)]) {
     let lines = samples
         .iter()
         .map(|(label, bytes)| format!("{label}: {}\n", hex::encode(bytes)));
-    compare(name, &lines.collect::<String>(), &|_| false);
+    let actual: String = lines.collect();
+    compare(name, &actual, &|golden| {
+        broken_line(golden, &actual, &|_| false).map(str::to_owned)
+    });
 }
 
 /// Returns the text of the golden file for `T`.
@@ -86,32 +139,63 @@ fn broken_line<'g>(
     golden.lines().find(|line| !holds(line))
 }
 
-/// Rejects incompatible changes even with `UPDATE_GOLDENFILES`, which may have been set for another test.
-fn compare(name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
+/// Returns the golden file that `version` has added for a format, whether or not it exists.
+fn golden_path(name: &str, version: u32) -> PathBuf {
     let directory = Path::new("stored-formats");
-    let path = directory.join(name);
-    let golden = std::fs::read_to_string(&path).unwrap_or_default();
-    if let Some(line) = broken_line(&golden, actual, round_trips) {
-        panic!(
-            "the format of {name} has changed, which breaks existing data or older nodes: undo the change, or add a \
-             version as docs/architecture/stored-formats.md describes.\n{path:?} expects:\n{line}\nThe format is now:\n{actual}"
-        );
+    if version == ClusterVersion::FIRST.0 {
+        return directory.join(name);
+    }
+    directory.join(version.to_string()).join(name)
+}
+
+/// Compares a format with its golden files. The newest one must equal `actual`, and `actual` must extend the earlier ones.
+/// `find_broken` returns the first line of a file that the current code doesn't support.
+///
+/// Rejects incompatible changes even with `UPDATE_GOLDENFILES`, which may have been set for another test.
+fn compare(name: &str, actual: &str, find_broken: &dyn Fn(&str) -> Option<String>) {
+    let newest = ClusterVersion::NEWEST.0;
+    let read = |version| {
+        Some((
+            version,
+            fs::read_to_string(golden_path(name, version)).ok()?,
+        ))
+    };
+    let files: Vec<(u32, String)> = (ClusterVersion::FIRST.0..=newest)
+        .filter_map(read)
+        .collect();
+
+    // Nodes only exchange messages with nodes that support their oldest version.
+    let oldest = ClusterVersion::OLDEST.0;
+    let is_obsolete = |version: u32| {
+        let is_replaced = |(later, _): &(u32, String)| (version + 1..=oldest).contains(later);
+        let is_before_full_restart = version < oldest && oldest == newest;
+        name.starts_with(MESSAGE) && (is_before_full_restart || files.iter().any(is_replaced))
+    };
+    for (version, golden) in files.iter().filter(|(version, _)| !is_obsolete(*version)) {
+        if let Some(line) = find_broken(golden) {
+            let path = golden_path(name, *version);
+            panic!(
+                "the format of {name} has changed, which breaks existing data or older nodes: undo the change, or add a \
+                 version as docs/architecture/stored-formats.md describes.\n{path:?} expects:\n{line}\nThe format is now:\n{actual}"
+            );
+        }
     }
 
     assert_eq!(
-        broken_line(actual, actual, round_trips),
+        find_broken(actual),
         None,
         "{name} can't decode its own encoding"
     );
 
-    if golden != actual {
+    if files.last().is_none_or(|(_, golden)| golden != actual) {
         assert!(
             std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1"),
-            "{name} is new or has new variants: read docs/architecture/stored-formats.md, then run this test with \
+            "{name} is new or extended: read docs/architecture/stored-formats.md, then run this test with \
              UPDATE_GOLDENFILES=1"
         );
-        std::fs::create_dir_all(directory)
-            .and_then(|()| std::fs::write(path, actual))
+        let path = golden_path(name, newest);
+        fs::create_dir_all(path.parent().expect("the path has a directory"))
+            .and_then(|()| fs::write(path, actual))
             .expect("writes the file");
     }
 }

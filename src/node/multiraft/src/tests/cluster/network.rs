@@ -332,8 +332,8 @@ fn hello() -> Hello {
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
         election_max_ms: Timing::fast().election_max.as_millis() as u64,
-        min_cluster_version: 1,
-        max_cluster_version: 1,
+        min_cluster_version: kvorum_types::ClusterVersion::OLDEST.0,
+        max_cluster_version: kvorum_types::ClusterVersion::NEWEST.0,
         ..Hello::default()
     }
 }
