@@ -768,6 +768,9 @@ pub struct SagaChildStart {
     /// the same id.
     #[prost(uint64, tag = "5")]
     pub parent_created_unix_ms: u64,
+    /// The text with which the idempotency keys of the child begin.
+    #[prost(string, tag = "6")]
+    pub key_prefix: ::prost::alloc::string::String,
 }
 /// Checks whether a worker still has the lease on a transaction step. Only then may the step's transaction be
 /// committed.

@@ -123,6 +123,12 @@ impl SagaMachine<'_> {
         self.state.fence = fence;
         self.record(Some(task_ref.step), HistoryEntryKind::Waiting);
         if let Some(StepKind::Child { .. }) = step_kind {
+            let started = self
+                .state
+                .started_children
+                .entry(task_ref.step)
+                .or_default();
+            *started = started.saturating_add(1);
             self.send(SagaMessage::StartChild {
                 token: TaskToken {
                     task: task_ref,

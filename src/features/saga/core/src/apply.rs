@@ -19,8 +19,8 @@ use super::state::{
 };
 use super::task::backoff_ms;
 use super::{
-    Definition, Failure, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef, TaskState,
-    TaskStatus, TaskToken,
+    Definition, Failure, KeyScope, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef,
+    TaskState, TaskStatus, TaskToken,
 };
 
 /// The number of idempotency keys that a saga or a schedule remembers.
@@ -39,6 +39,7 @@ pub struct StartOptions {
     pub input_bytes: u64,
     /// All fencing tokens of the saga are larger. It must be at least the last token of any earlier saga with this id.
     pub fence_base: u64,
+    pub key_scope: KeyScope,
 }
 
 /// Starts a saga. Returns its initial state, and the change to store with it.
@@ -61,6 +62,7 @@ pub fn start(
         steps: vec![StepState::default(); definition.steps().len()],
         input_bytes: options.input_bytes,
         fence: options.fence_base,
+        key_scope: options.key_scope,
         ..SagaState::default()
     };
     let mut machine = SagaMachine {

@@ -243,4 +243,8 @@ pub enum HistoryEntryKind {
         /// was terminated.
         not_compensated: Vec<String>,
     },
+    /// The output of a child was too large to keep. Only histories from builds before the first release have this entry.
+    OutputOmitted {
+        size_bytes: u64,
+    },
 }

@@ -32,7 +32,8 @@
 //! | `children` | the messages between a parent saga and its child sagas |
 //! | `control` | the requests of clients: cancel, pause, retry, ... |
 //! | `reserved_ids` | the ids of child sagas and scheduled runs, which clients can't use |
-//! | `rows` | the rows that store a saga |
+//! | `idempotency` | the idempotency keys of tasks |
+//! | `rows`, `older_formats` | the rows that store a saga |
 //! | `schedule` | sagas that start at regular times |
 //!
 //! [Sagas]: https://doi.org/10.1145/38713.38742
@@ -46,6 +47,8 @@ mod children;
 mod compensate;
 mod control;
 mod event;
+mod idempotency;
+mod older_formats;
 mod reserved_ids;
 mod result;
 mod rows;
@@ -59,8 +62,10 @@ mod tests;
 
 pub use apply::{StartOptions, apply, start};
 pub use event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, TransitionError};
+pub use idempotency::KeyScope;
 pub use kvorum_definitions::saga::*;
-pub use reserved_ids::{check_not_reserved, child_id};
+pub use older_formats::convert_prerelease_row;
+pub use reserved_ids::check_not_reserved;
 pub use rows::*;
 pub use schedule::{Schedule, ScheduleSpec, ScheduledRun};
 pub use state::{

@@ -8,18 +8,22 @@
 //! | run whose first id was in use | `nightly@2026-12-27T02:00:00Z~` |
 //! | child saga | `trip-17/child-2-66351a2b3c4d5` |
 
-use super::{TaskToken, check_id, check_name};
+use super::{KeyScope, SagaState, check_id, check_name};
 use kvorum_definitions::saga::CHILD_ID_SEPARATOR;
 use kvorum_types::{Error, Result};
 
-/// Returns the id of a child saga. It contains the fencing token, because the step may be started again, and because a
-/// later saga may have the same id as the parent.
-pub fn child_id(parent: &str, token: TaskToken) -> String {
-    let step = token.task.step;
-    format!("{parent}{CHILD_ID_SEPARATOR}{step}-{:013x}", token.fence)
+impl SagaState {
+    /// Returns the id of the child that the saga `id` has started in a step. It contains the fencing token, because the
+    /// step may be started again, and because a later saga may have the same id as the parent.
+    pub fn child_id(&self, id: &str, step: usize, fence: u64) -> String {
+        if self.key_scope == KeyScope::Prerelease {
+            return format!("{id}/{:011x}/{step}/{fence}", self.created_ms);
+        }
+        format!("{id}{CHILD_ID_SEPARATOR}{step}-{fence:013x}")
+    }
 }
 
-/// Returns the id of the parent, if `id` has the form of [`child_id`].
+/// Returns the id of the parent, if `id` has the form of [`SagaState::child_id`].
 pub(super) fn parent_id(id: &str) -> Option<&str> {
     let (parent, suffix) = id.rsplit_once(CHILD_ID_SEPARATOR)?;
     let (step, fence) = suffix.split_once('-')?;
@@ -63,23 +67,16 @@ fn is_run_id(id: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{TaskKind, TaskRef};
 
     #[test]
     fn only_the_ids_that_nodes_choose_are_reserved() {
-        let token = TaskToken {
-            task: TaskRef {
-                step: 2,
-                kind: TaskKind::Action,
-            },
-            fence: 7,
-        };
+        let child_id = |parent| SagaState::default().child_id(parent, 2, 7);
         let run = "nightly@2026-12-27T02:00:00Z";
         for id in [
             run,
             "a@2026-12-27T09:30:12.345Z~~",
-            &child_id("a/b", token),
-            &child_id(run, token),
+            &child_id("a/b"),
+            &child_id(run),
         ] {
             assert!(
                 check_not_reserved(id).is_err_and(|error| error.message.contains("reserved")),

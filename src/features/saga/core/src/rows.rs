@@ -24,7 +24,9 @@
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken};
+use super::{
+    Definition, HistoryEntry, KeyScope, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken,
+};
 use kvorum_definitions::saga::MIN_LIFETIME_MS;
 use kvorum_definitions::saga::limits;
 use kvorum_types::codec;
@@ -252,6 +254,10 @@ pub fn decode_listing_key(key: &[u8]) -> Option<(u64, &str)> {
 /// Returns the time at which a closed saga is to be deleted.
 pub fn expires_ms(state: &SagaState, definition: &Definition) -> u64 {
     let retention_end_ms = state.closed_ms.saturating_add(definition.retention_ms());
+    if state.key_scope == KeyScope::Prerelease {
+        // The key of the saga's expiry row contains this time.
+        return retention_end_ms;
+    }
     retention_end_ms.max(state.created_ms.saturating_add(MIN_LIFETIME_MS))
 }
 
@@ -260,6 +266,10 @@ fn by_expiry_key(id: &str, expires_ms: u64) -> Bytes {
     key.put_u64(expires_ms);
     key.put_slice(id.as_bytes());
     key.freeze()
+}
+
+pub(super) fn encode_history(entries: &[HistoryEntry]) -> Bytes {
+    codec::encode(&HistoryRow(entries.into())).into()
 }
 
 /// Decodes the entries in a history row.
@@ -308,10 +318,7 @@ pub fn transition_writes(
 
     if !change.history.is_empty() {
         let first = new.history_len - change.history.len() as u64;
-        writes.push(put(
-            history_key(id, first),
-            codec::encode(&HistoryRow(change.history.as_slice().into())).into(),
-        ));
+        writes.push(put(history_key(id, first), encode_history(&change.history)));
     }
     for (step, output) in &change.outputs {
         if !output.is_empty() {

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Definition, SagaStatus, StepDefinition, StepKind, TaskDefinition};
+use super::older_formats::SagaStateV1;
+use super::{Definition, KeyScope, SagaStatus, StepDefinition, StepKind, TaskDefinition};
 use super::{TaskKind, TaskRef, TaskState, TaskStatus, TaskToken};
 
 kvorum_types::named_enum! {
@@ -205,9 +206,13 @@ pub struct SagaState {
     pub outbox: Vec<OutboxEntry>,
     /// The id of the last message that was added to the outbox.
     pub last_message_id: u64,
+    /// What makes the idempotency keys of the saga's tasks unique.
+    pub key_scope: KeyScope,
+    /// How many child sagas a step has started, by the step's index.
+    pub started_children: BTreeMap<usize, u32>,
 }
 
-kvorum_types::stored!(SagaState);
+kvorum_types::stored!(SagaState from SagaStateV1);
 
 impl SagaState {
     pub fn is_closed(&self) -> bool {

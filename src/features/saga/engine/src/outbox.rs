@@ -25,8 +25,7 @@ use kvorum_process_driver::WorkKind;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_saga_core::{
-    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, StepKind, TaskToken,
-    check_id, child_id,
+    OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, StepKind, TaskToken, check_id,
 };
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -34,7 +33,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 pub struct OutboxContext {
     id: String,
     created_ms: u64,
-    children: Vec<ChildStep>,
+    /// The children to which the messages go.
+    children: Vec<Child>,
     /// The saga's input, which its children receive too.
     input: Bytes,
     /// The output of the last step that has one. The parent receives it.
@@ -45,9 +45,12 @@ pub struct OutboxContext {
     messages: Vec<OutboxEntry>,
 }
 
-/// A step that is a child saga.
-struct ChildStep {
-    step: usize,
+/// A child saga.
+struct Child {
+    /// The attempt of the parent's step that runs the child.
+    token: TaskToken,
+    id: String,
+    key_prefix: String,
     /// The name and the version of the child's definition.
     name: String,
     version: u32,
@@ -77,14 +80,17 @@ impl OutboxContext {
         let CachedSaga {
             id,
             state,
-            definition,
             payloads,
             ..
         } = saga;
         Self {
             id: id.to_owned(),
             created_ms: state.created_ms,
-            children: children_of(definition),
+            children: state
+                .outbox
+                .iter()
+                .filter_map(|entry| receiving_child(saga, &entry.message))
+                .collect(),
             input: payloads.input.clone(),
             output: payloads
                 .outputs
@@ -109,18 +115,27 @@ impl OutboxContext {
     }
 }
 
-fn children_of(definition: &Definition) -> Vec<ChildStep> {
-    let mut children = Vec::new();
-    for (step, step_definition) in definition.steps().iter().enumerate() {
-        if let StepKind::Child { saga, version } = &step_definition.kind {
-            children.push(ChildStep {
-                step,
-                name: saga.clone(),
-                version: version.unwrap_or_default(),
-            });
-        }
-    }
-    children
+/// Returns the child to which `sender` sends a message, or `None` if the message is not for a child.
+fn receiving_child(sender: &CachedSaga, message: &SagaMessage) -> Option<Child> {
+    let token = match *message {
+        SagaMessage::StartChild { token }
+        | SagaMessage::CancelChild { token }
+        | SagaMessage::TerminateChild { token } => token,
+        SagaMessage::NotifyParent => return None,
+    };
+    let CachedSaga { id, state, .. } = sender;
+    let index = token.task.step;
+    let step = sender.definition.step(index)?;
+    let StepKind::Child { saga, version } = &step.kind else {
+        return None;
+    };
+    Some(Child {
+        token,
+        id: state.child_id(id, index, token.fence),
+        key_prefix: state.child_key_prefix(id, index, &step.name),
+        name: saga.clone(),
+        version: version.unwrap_or_default(),
+    })
 }
 
 impl SagaEngine {
@@ -192,14 +207,15 @@ impl SagaEngine {
         token: TaskToken,
         action: ChildAction,
     ) -> Result<()> {
-        let child = sender
-            .children
-            .iter()
-            .find(|child| child.step == token.task.step);
-        let ChildStep { name, version, .. } =
-            child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
-        let id = child_id(&sender.id, token);
-        check_id(&id)?;
+        let child = sender.children.iter().find(|child| child.token == token);
+        let Child {
+            id,
+            key_prefix,
+            name,
+            version,
+            ..
+        } = child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
+        check_id(id)?;
         let start = v1::SagaStart {
             id: id.clone(),
             name: name.clone(),
@@ -214,10 +230,11 @@ impl SagaEngine {
             parent_created_unix_ms: sender.created_ms,
             token: token.to_text(&sender.id),
             end: action.end_field().to_owned(),
+            key_prefix: key_prefix.clone(),
         };
         self.client
             .connection()
-            .saga_request(&id, What::StartChild(child))
+            .saga_request(id, What::StartChild(child))
             .await
             .map(drop)
     }

@@ -8,6 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, check_worker};
 use crate::engines::SagaEngines;
+use crate::start::Starter;
 use crate::transactions;
 use kvorum_memory::CallMemory;
 use kvorum_platform::task;
@@ -143,10 +144,16 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
     match what {
         What::Start(start) => {
             check_not_reserved(&start.id)?;
-            engine.start(&start, None).await.map(Reply::Started)
+            engine
+                .start(&start, Starter::Client)
+                .await
+                .map(Reply::Started)
         }
         // A schedule starts this saga, so its id may be a reserved one.
-        What::StartRun(start) => engine.start(&start, None).await.map(Reply::Started),
+        What::StartRun(start) => engine
+            .start(&start, Starter::Schedule)
+            .await
+            .map(Reply::Started),
         What::StartChild(child) => child_request(engine, child, deadline).await,
         What::PutSchedule(schedule) => engine
             .put_schedule(schedule, deadline)
@@ -230,7 +237,11 @@ async fn child_request(
         token,
     };
     let event = match child.end.as_str() {
-        "" => return engine.start(&start, Some(parent)).await.map(Reply::Started),
+        "" => {
+            let key_prefix = child.key_prefix;
+            let starter = Starter::Parent { parent, key_prefix };
+            return engine.start(&start, starter).await.map(Reply::Started);
+        }
         "cancel" => SagaEvent::Cancel { reason },
         "terminate" => SagaEvent::Terminate { reason },
         other => {

@@ -13,13 +13,33 @@ use kvorum_process_driver::{Freshness, ProcessChange, WorkKind};
 use kvorum_protocol::v1;
 use kvorum_saga_core::limits;
 use kvorum_saga_core::{
-    Definition, ParentSaga, SagaState, StartOptions, open_key, start, start_writes,
+    Definition, KeyScope, ParentSaga, SagaState, StartOptions, open_key, start, start_writes,
 };
 use kvorum_types::{Error, Result};
 
 /// A saga's fencing tokens start at its creation time in milliseconds, multiplied by this. No saga makes that many
 /// attempts in a millisecond, so a later saga with the same id has higher tokens. The tokens still fit into a double.
 const FENCES_PER_MS: u64 = 1_000;
+
+/// Who starts a saga.
+pub enum Starter {
+    Client,
+    Schedule,
+    Parent {
+        parent: ParentSaga,
+        /// The text with which the child's idempotency keys begin.
+        key_prefix: String,
+    },
+}
+
+impl Starter {
+    fn parent(&self) -> Option<&ParentSaga> {
+        match self {
+            Self::Parent { parent, .. } => Some(parent),
+            Self::Client | Self::Schedule => None,
+        }
+    }
+}
 
 /// The result of one attempt to start a saga.
 struct StartOutcome {
@@ -39,7 +59,7 @@ impl SagaEngine {
     pub async fn start(
         &self,
         request: &v1::SagaStart,
-        parent: Option<ParentSaga>,
+        starter: Starter,
     ) -> Result<v1::SagaStarted> {
         self.check_in_shard(&request.id)?;
         check_start(request)?;
@@ -54,10 +74,10 @@ impl SagaEngine {
         // The driver calls this again after each conflict.
         let mut operation = |slot: &mut Option<CachedSaga>| {
             if let Some(existing) = slot {
-                let outcome = repeated_start(request, parent.as_ref(), &existing.state);
+                let outcome = repeated_start(request, starter.parent(), &existing.state);
                 return (ProcessChange::default(), outcome);
             }
-            self.create(slot, request, parent.clone(), &definition)
+            self.create(slot, request, &starter, &definition)
         };
 
         let (outcome, mut process) = self
@@ -73,11 +93,11 @@ impl SagaEngine {
         &self,
         slot: &mut Option<CachedSaga>,
         request: &v1::SagaStart,
-        parent: Option<ParentSaga>,
+        starter: &Starter,
         definition: &Arc<Definition>,
     ) -> (ProcessChange, StartOutcome) {
         let now_ms = self.driver.clock.now_ms();
-        let (state, change) = start(definition, start_options(request, parent, now_ms), now_ms);
+        let (state, change) = start(definition, start_options(request, starter, now_ms), now_ms);
         let mut transition = Transition { state, change };
         let sync_matches = self.dispatch_ready(&mut transition, definition, now_ms, None);
         let writes = start_writes(
@@ -170,13 +190,20 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
 
 pub(super) fn start_options(
     start: &v1::SagaStart,
-    parent: Option<ParentSaga>,
+    starter: &Starter,
     created_ms: u64,
 ) -> StartOptions {
+    let key_scope = match starter {
+        Starter::Client => KeyScope::StartTime,
+        // The id of a run contains its due time.
+        Starter::Schedule => KeyScope::Prefix(start.id.clone()),
+        Starter::Parent { key_prefix, .. } => KeyScope::Prefix(key_prefix.clone()),
+    };
     StartOptions {
         priority: start.priority as u8,
         attributes: start.attributes.clone().into_iter().collect(),
-        parent,
+        parent: starter.parent().cloned(),
+        key_scope,
         input_hash: xxh3_64(&start.input),
         input_bytes: start.input.len() as u64,
         fence_base: created_ms.saturating_mul(FENCES_PER_MS),

@@ -94,7 +94,7 @@ async fn add_start(
 
     // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
     let created_ms = start_ts.unix_ms();
-    let options = start_options(request, None, created_ms);
+    let options = start_options(request, &crate::start::Starter::Client, created_ms);
     let (state, change) = start(&definition, options, created_ms);
     let input = request.input.clone();
     part.writes

@@ -33,7 +33,6 @@ pub(super) fn task_to_proto(
         }
         Some((definition.step(*number)?.name.clone(), output.clone()))
     });
-    let generation = state.steps.get(task_ref.step)?.generation;
     Some(v1::SagaTask {
         token: TaskToken {
             task: task_ref,
@@ -56,13 +55,7 @@ pub(super) fn task_to_proto(
             .saturating_add(call.timeouts.start_to_close_ms)
             .saturating_sub(now_ms),
         heartbeat_ms: call.timeouts.heartbeat_ms.unwrap_or_default(),
-        // A later saga can have the same id.
-        idempotency_key: format!(
-            "{id}/{:x}-{generation}/{}/{}",
-            state.created_ms,
-            step.name,
-            task_ref.kind.name()
-        ),
+        idempotency_key: state.idempotency_key(id, task_ref.step, &step.name, task_ref.kind),
         queue: call.queue.clone(),
         lease_ts: dispatched_ts.0,
     })
@@ -289,6 +282,9 @@ fn history_text(what: HistoryEntryKind) -> HistoryText {
         ),
         HistoryEntryKind::ResetRequested => plain("reset_requested"),
         HistoryEntryKind::ResetCompleted => plain("reset_completed"),
+        HistoryEntryKind::OutputOmitted { size_bytes } => {
+            with_detail("output_omitted", format!("{size_bytes} bytes"))
+        }
         HistoryEntryKind::ChildClosed { outcome } => {
             with_detail("child_closed", outcome.name().to_owned())
         }

@@ -314,6 +314,7 @@ pub(super) fn show_record(definition: &Definition, record: &HistoryEntry) -> Str
         HistoryEntryKind::Resolved { is_done } => format!("{step}resolved, done: {is_done}"),
         HistoryEntryKind::ResetRequested => format!("{step}reset requested"),
         HistoryEntryKind::ResetCompleted => format!("reset to {step}completed"),
+        HistoryEntryKind::OutputOmitted { size_bytes } => format!("{step}omitted {size_bytes}"),
         HistoryEntryKind::ChildClosed { outcome } => format!("{step}child {}", outcome.name()),
         HistoryEntryKind::Closed {
             outcome,
