@@ -32,6 +32,9 @@ SAGAS = {
     "parent": [{"name": "child", "child": {"saga": "order", "version": 1}}],
 }
 
+# The idempotency keys that the step `ship` has received.
+SHIPMENT_KEYS = []
+
 
 def write(node):
     """Returns the values that the other functions need."""
@@ -55,7 +58,7 @@ def use(node, notes):
     """Uses the data that backups contain too."""
     use_keys(node, notes)
     use_indexes(node)
-    use_sagas(node)
+    use_sagas(node, notes)
     use_etcd(node, notes)
 
 
@@ -151,7 +154,7 @@ def saga_worker(node):
         worker = client.sagas.worker("order")
         worker.txn("reserve")(lambda task, txn: txn.add("reserved", 1))
         worker.txn("release")(lambda task, txn: txn.add("reserved", -1))
-        worker.activity("ship")(lambda task: task.input_json())
+        worker.activity("ship")(lambda task: SHIPMENT_KEYS.append(task.idempotency_key) or task.input_json())
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         yield client.sagas
@@ -179,7 +182,7 @@ def write_sagas(node):
     node.run("saga schedule put yearly --saga nap --cron '0 0 1 1 *' --time-zone Europe/Berlin")
 
 
-def use_sagas(node):
+def use_sagas(node, notes):
     node.expect_text("saga list --attribute customer=ada", "waiting", "family")
     if time.time() < WRITTEN_AT.timestamp() + SAGA_RETENTION_S - DAY_S:
         node.expect_text("saga history done", "reserve", "approved", "ship")
@@ -191,6 +194,14 @@ def use_sagas(node):
         expect({sagas.wait(saga).status for saga in ["waiting", "queued", "sleeping"]}, {"completed"})
         expect(sagas.wait("family").status, "cancelled")
     expect(node.run("get reserved"), "3")
+
+    # The sagas have the keys that the program of the fixture has given them.
+    def shipment_key(saga):
+        if notes["is_prerelease"]:
+            return f"{saga}/ship/action"
+        return f"{saga}/{node.objects(f'saga show {saga}')[0]['created_unix_ms']:x}-0/ship/action"
+
+    expect(set(SHIPMENT_KEYS), {shipment_key("waiting"), shipment_key("queued")})
 
 
 ETCD_KEY = b64encode(b"etcd/key").decode()

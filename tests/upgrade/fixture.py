@@ -56,7 +56,7 @@ def write(node, archive):
 def use(node, archive, is_restore):
     with tarfile.open(archive) as tar:
         tar.extractall(members=[member for member in tar if not (is_restore and member.name.startswith("data"))])
-    notes = json.loads(Path("notes.json").read_text())
+    notes = json.loads(Path("notes.json").read_text()) | {"is_prerelease": archive.name.startswith("commit-")}
     node.start()
     if is_restore:
         node.run("backup verify etcd.snapshot")

@@ -44,8 +44,8 @@ class Node:
         if error_type:
             print(f"the end of {self.data}.log:\n{self.log()[-4000:]}")
 
-    def start(self, options=""):
-        ports = "--listen 127.0.0.1:0 --etcd 127.0.0.1:0 --temporal 127.0.0.1:0 --http none"
+    def start(self, options="", listen="127.0.0.1:0"):
+        ports = f"--listen {listen} --etcd 127.0.0.1:0 --temporal 127.0.0.1:0 --http none"
         line = f"serve --data {self.data} {ports} --changelog-retention {FOREVER_S}s {options}"
         position = len(self.log())
         with open(f"{self.data}.log", "a") as log:

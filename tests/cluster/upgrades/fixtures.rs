@@ -7,15 +7,38 @@ use kvorum_types::ClusterVersion;
 use crate::examples::output;
 use crate::support::{kvorum, share_machine};
 
-async fn run(action: &str, version: u32) {
+/// Runs a Python program of `tests/upgrade` with one of the archives beside it.
+async fn run_program(program: &str, action: &str, archive: &str) {
     let mut python = Command::new(crate::python::interpreter());
     let _machine = share_machine().await;
     python.args([
-        "tests/upgrade/fixture.py",
+        &format!("tests/upgrade/{program}.py"),
         action,
-        &format!("tests/upgrade/version-{version}.tar.xz"),
+        &format!("tests/upgrade/{archive}.tar.xz"),
     ]);
     output(python.arg(kvorum().get_program()));
+}
+
+async fn run(action: &str, version: u32) {
+    run_program("fixture", action, &format!("version-{version}")).await;
+}
+
+async fn run_killed(action: &str, version: u32) {
+    run_program("killed_cluster", action, &format!("killed-{version}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
+async fn the_killed_cluster_of_every_version_finishes_its_transactions() {
+    for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
+        run_killed("open", version).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
+async fn the_backup_of_commit_ea700281_can_be_restored_and_used() {
+    run_program("fixture", "restore", "commit-ea700281").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,5 +62,8 @@ async fn the_backup_of_every_version_can_be_restored_and_used() {
 async fn write_the_fixture_requested_by_script() {
     for action in ["write", "open", "restore"] {
         run(action, ClusterVersion::NEWEST.0).await;
+    }
+    for action in ["write", "open"] {
+        run_killed(action, ClusterVersion::NEWEST.0).await;
     }
 }

@@ -83,6 +83,19 @@ async fn the_directory_of_a_development_build_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_directories_of_commit_ea700281_are_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut tar = std::process::Command::new("tar");
+    tar.args(["-xf", "tests/upgrade/commit-ea700281.tar.xz", "-C"]);
+    crate::examples::output(tar.arg(dir.path()));
+    for name in ["data", "standby"] {
+        let mut node = Process::new(dir.path(), name);
+        node.data = dir.path().join(name);
+        assert_refused(&mut node, "run its `kvorum backup create`").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_unsupported_versions_can_neither_join_nor_create_a_cluster() {
     let cluster = Cluster::start_single().await;
     let connect = async |node: &Process| {

@@ -47,7 +47,7 @@ pub struct CatalogueEntry {
     /// Whether the index was dropped. The entry is removed once `deleting_versions` is empty.
     pub dropped: bool,
     /// The highest number that any version has had.
-    last_version: u32,
+    pub(super) last_version: u32,
 }
 
 kvorum_types::stored!(CatalogueEntry);

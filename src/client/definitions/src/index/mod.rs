@@ -13,6 +13,7 @@ pub mod limits;
 mod list_ranges;
 mod number;
 mod partial;
+mod prerelease;
 mod source;
 pub mod syntax;
 
@@ -32,6 +33,7 @@ pub use freshness::Freshness;
 pub use language::Language;
 pub use number::Number;
 pub use partial::PartialFilter;
+pub use prerelease::convert_prerelease_entry;
 pub use source::{FieldPath, FieldSource};
 
 use kvorum_types::{Error, Result};

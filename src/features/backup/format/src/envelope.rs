@@ -15,12 +15,13 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::prerelease;
 use kvorum_types::{Error, Result};
 
 const MAGIC: &[u8] = b"KVBK";
 /// Marks the files of all releases. The manifest has the version of their contents.
 const FORMAT: u8 = 4;
-const DEVELOPMENT_FORMATS: [u8; 2] = [1, 2];
+const DEVELOPMENT_FORMAT: u8 = 1;
 /// The position of the byte after the format, which is [`PLAIN`] or [`ENCRYPTED`].
 const ENCRYPTION_OFFSET: usize = MAGIC.len() + 1;
 const PLAIN: u8 = 0;
@@ -144,11 +145,11 @@ pub(crate) fn check(file: &[u8]) -> Result<()> {
     let (checked, sum) = file
         .split_last_chunk()
         .ok_or_else(|| damaged("it is too short"))?;
-    if file_checksum(checked) == *sum {
+    if file_checksum(checked) == *sum || prerelease::is_intact_file(file) {
         return Ok(());
     }
     match file.strip_prefix(MAGIC) {
-        Some([format, ..]) if DEVELOPMENT_FORMATS.contains(format) => Err(Error::denied(
+        Some([DEVELOPMENT_FORMAT, ..]) => Err(Error::denied(
             "was written by a development build from before the first release: only that build can restore it, and new \
              backups need another location",
         )),
@@ -163,21 +164,15 @@ pub(crate) fn check(file: &[u8]) -> Result<()> {
 /// `Corrupt` if the file is damaged. `Denied` if the key is missing or wrong, if there is a key for a plain file,
 /// or if a development build wrote the file.
 pub fn unseal(mut file: Bytes, label: &str, key: Option<&EncryptionKey>) -> Result<Bytes> {
+    if prerelease::is_intact_file(&file) {
+        return prerelease::unseal(&file, label, key);
+    }
     check(&file)?;
     file.truncate(file.len() - CHECKSUM_BYTES);
-    match (file.strip_prefix(MAGIC), key) {
-        (Some([FORMAT, PLAIN, ..]), None) | (Some([FORMAT, ENCRYPTED, ..]), Some(_)) => {}
-        // Otherwise, an attacker could replace an encrypted backup with a plain one.
-        (Some([FORMAT, PLAIN, ..]), Some(_)) => {
-            return Err(Error::denied(
-                "is not encrypted, but a key was given: omit --key-file",
-            ));
-        }
-        (Some([FORMAT, ENCRYPTED, ..]), None) => {
-            return Err(Error::denied("is encrypted: give the key with --key-file"));
-        }
-        _ => return Err(unknown_format()),
-    }
+    let Some([FORMAT, encryption, ..]) = file.strip_prefix(MAGIC) else {
+        return Err(unknown_format());
+    };
+    check_encryption(*encryption, key)?;
     file.advance(BODY_OFFSET);
     let body = match key {
         Some(key) => decrypt(file.into(), label, key)?,
@@ -190,11 +185,28 @@ pub fn unseal(mut file: Bytes, label: &str, key: Option<&EncryptionKey>) -> Resu
     }
 }
 
+/// Checks that there is a key if, and only if, a file's header says that it is encrypted.
+pub(crate) fn check_encryption(encryption: u8, key: Option<&EncryptionKey>) -> Result<()> {
+    match (encryption, key) {
+        (PLAIN, None) | (ENCRYPTED, Some(_)) => Ok(()),
+        // Otherwise, an attacker could replace an encrypted backup with a plain one.
+        (PLAIN, Some(_)) => Err(Error::denied(
+            "is not encrypted, but a key was given: omit --key-file",
+        )),
+        (ENCRYPTED, None) => Err(Error::denied("is encrypted: give the key with --key-file")),
+        _ => Err(unknown_format()),
+    }
+}
+
 fn unknown_format() -> Error {
     Error::corrupt("has an unknown format: use the version of kvorum that wrote it, or a newer one")
 }
 
-fn decrypt(mut body: BytesMut, label: &str, EncryptionKey(key): &EncryptionKey) -> Result<Bytes> {
+pub(crate) fn decrypt(
+    mut body: BytesMut,
+    label: &str,
+    EncryptionKey(key): &EncryptionKey,
+) -> Result<Bytes> {
     let (encrypted, nonce) = body
         .split_last_chunk_mut()
         .ok_or_else(|| damaged("it is too short"))?;
@@ -212,7 +224,7 @@ fn decrypt(mut body: BytesMut, label: &str, EncryptionKey(key): &EncryptionKey) 
     Ok(body.freeze())
 }
 
-fn decompress(body: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>> {
     let (size_bytes, block) = lz4_flex::block::uncompressed_size(body).map_err(damaged)?;
     // Check the size before it is allocated.
     if size_bytes > block.len().saturating_mul(MAX_COMPRESSION) {

@@ -9,6 +9,7 @@ pub mod envelope;
 
 mod file;
 pub mod manifest;
+mod prerelease;
 
 mod bolt;
 

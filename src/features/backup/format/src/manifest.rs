@@ -5,6 +5,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, EncryptionKey, damaged};
+use crate::prerelease;
 use kvorum_protocol::v1::{BackupRow, BackupRows};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
@@ -108,9 +109,12 @@ impl DataFile {
         key: Option<&EncryptionKey>,
     ) -> Result<Vec<BackupRow>> {
         self.check_identity(&content)?;
-        Ok(BackupRows::decode(envelope::unseal(content, id, key)?)
-            .map_err(damaged)?
-            .rows)
+        let content = envelope::unseal(content, id, key)?;
+        let mut rows = BackupRows::decode(content).map_err(damaged)?.rows;
+        if prerelease::describes(self) {
+            prerelease::convert_rows(&mut rows)?;
+        }
+        Ok(rows)
     }
 
     fn check_identity(&self, content: &[u8]) -> Result<()> {
@@ -121,7 +125,12 @@ impl DataFile {
                 self.size_bytes
             )));
         }
-        if envelope::stored_checksum(content) != self.checksum {
+        let checksum = if prerelease::describes(self) {
+            envelope::checksum(content)
+        } else {
+            envelope::stored_checksum(content)
+        };
+        if checksum != self.checksum {
             return Err(damaged("its checksum is wrong"));
         }
         Ok(())
@@ -248,7 +257,11 @@ impl Manifest {
             "can't be used: the backup",
             cluster_version,
         )?;
-        let manifest: Self = serde_json::from_slice(json).map_err(damaged)?;
+        let manifest: serde_json::Result<Self> = match prerelease::convert_manifest(json) {
+            Some(converted) => serde_json::from_value(converted),
+            None => serde_json::from_slice(json),
+        };
+        let manifest = manifest.map_err(damaged)?;
         if manifest.previous.is_some()
             && manifest
                 .previous_ts()
