@@ -133,15 +133,22 @@ provide_release_program() {
   KVORUM_BIN=$target_dir/release/kvorum
 }
 
+# provide_venv DIR: creates a virtual environment with the requirements on standard input, unless it is up to date.
+provide_venv() {
+  local requirements
+  requirements=$(cat)
+  if cmp -s - "$1/installed" <<<"$requirements"; then return; fi
+  need python3 "install Python 3 with its venv module"
+  echo "installing Python packages in $1"
+  python3 -m venv --clear "$1"
+  echo "$requirements" >"$1/requirements.txt"
+  "$1/bin/pip" install --quiet --disable-pip-version-check --requirement "$1/requirements.txt"
+  mv "$1/requirements.txt" "$1/installed"
+}
+
 # provide_temporal_sdk DIR: creates a virtual environment with Temporal's server and Python SDK, unless it is up to date.
 provide_temporal_sdk() {
-  local requirements=$root/tests/cluster/temporal/requirements.txt
-  if cmp -s "$requirements" "$1/installed"; then return; fi
-  need python3 "install Python 3 with its venv module"
-  say "Install Temporal's server and SDK"
-  python3 -m venv --clear "$1"
-  "$1/bin/pip" install --quiet --disable-pip-version-check --requirement "$requirements"
-  cp "$requirements" "$1/installed"
+  provide_venv "$1" <"$root/tests/cluster/temporal/requirements.txt"
 }
 
 # install_fault_tools: installs the tools for faults of networks, disks and clocks. Most of these faults need root, so
