@@ -279,11 +279,6 @@ async fn the_commands_grant_renew_show_and_revoke_leases() {
     let run = |arguments: &str| success(Ok(attempt(arguments)));
     let id = run("lease grant 10m");
     run(&format!("put worker address --lease {id}"));
-    run("put cart book --ttl 10m");
-    assert!(
-        String::from_utf8_lossy(&attempt("export").stderr).contains("the lease of 2 of its keys")
-    );
-    run("delete cart");
     run("put session ada --ttl 3s");
     assert_eq!(
         run(&format!("lease keep-alive {id} --once")),

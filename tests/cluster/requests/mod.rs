@@ -4,6 +4,7 @@ mod backpressure;
 mod bad_commits;
 mod bad_input;
 mod evaluation;
+mod export;
 mod library;
 mod locking_reads;
 mod reads;

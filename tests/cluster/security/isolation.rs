@@ -228,6 +228,9 @@ async fn users_see_and_change_only_their_own_leases() {
     assert_denied(bob.leases().keep_alive(lease).await, "another user");
     assert_denied(bob.leases().revoke(lease).await, "another user");
     assert_denied(bob.leases().get(lease).await, "another user");
+    // An export or a sink needs the remaining time of the leases of all keys that it reads.
+    let remaining = bob.connection().remaining_lease_times([lease.0].into());
+    assert!(remaining.await.expect("read").contains_key(&lease.0));
     assert_denied(
         ada.put_with_lease("bob/key", "", lease).await,
         "no write permission",

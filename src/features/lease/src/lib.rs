@@ -24,10 +24,12 @@ mod service;
 mod lessor;
 
 mod expiry;
+mod remaining;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +103,8 @@ impl Feature for LeaseFeature {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let Request::Lease(request) = request else {
-                return check.unrestricted();
+                // The only other request asks for the remaining times of leases.
+                return check.any_in(AccessLevel::Read, GrantScope::Keys);
             };
             // The lessor checks that the lease belongs to this user.
             request.user = check.user.name.clone();
@@ -128,6 +131,10 @@ impl Feature for LeaseFeature {
                 GrantScope::Keys,
             )
         })
+    }
+
+    fn call(&self, _key: Bytes, body: Bytes, deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move { self.remaining_times(&body, deadline).await })
     }
 
     fn handle(

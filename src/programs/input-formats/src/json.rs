@@ -7,6 +7,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+use kvorum_types::Expiry;
 use kvorum_types::json::parse_json;
 
 /// The fields of a row in the output of `export` and `scan --output json`.
@@ -86,10 +87,27 @@ pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
     }
 }
 
-/// Returns the key and the value of a row in the format of `export`.
-pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
+/// The only field of the line with which a failed export ends. It contains the reason.
+pub const EXPORT_FAILED: &str = "export_failed";
+
+/// A row in the format of `export`.
+#[derive(PartialEq, Eq, Debug)]
+pub struct ExportedRow {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    /// `Never`, or a fixed time that has not been checked against the limits.
+    pub expiry: Expiry,
+}
+
+/// Parses a row in the format of `export`.
+pub fn exported_row(object: &str) -> Result<ExportedRow, String> {
     let object: Map<String, Value> =
         parse_json(object.as_bytes()).map_err(|error| format!("invalid JSON: {error}"))?;
+    if let Some(reason) = object.get(EXPORT_FAILED) {
+        return Err(format!(
+            "the export has failed with {reason}, so it lacks rows: export them again"
+        ));
+    }
     if let Some(name) = object
         .keys()
         .find(|name| !EXPORTED_FIELDS.contains(&name.as_str()))
@@ -99,20 +117,26 @@ pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
              field that is the key with --key"
         ));
     }
-    let row = (
-        exported_bytes(&object, "key")?,
-        exported_bytes(&object, "value")?,
-    );
-    if let Some(name) = ["lease", "expires_unix_ms"]
-        .into_iter()
-        .find(|name| object.contains_key(*name))
-    {
-        return Err(format!(
-            "the row has the field {name:?}, but imported keys never expire: remove the field with \
-             `jq -c 'del(.{name})'`, or use `kvorum backup` to copy keys with their leases and expiries"
-        ));
+    let key = exported_bytes(&object, "key")?;
+    let value = exported_bytes(&object, "value")?;
+    if object.contains_key("lease") {
+        return Err(
+            "the row has the field \"lease\", but not the time at which that lease ends: create the file with \
+             `kvorum export`"
+                .to_owned(),
+        );
     }
-    Ok(row)
+    let expiry = match object.get("expires_unix_ms").map(Value::as_u64) {
+        None => Expiry::Never,
+        Some(Some(unix_ms)) => Expiry::At { unix_ms },
+        Some(None) => {
+            return Err(
+                "field \"expires_unix_ms\" must be a whole number of milliseconds since 1970"
+                    .to_owned(),
+            );
+        }
+    };
+    Ok(ExportedRow { key, value, expiry })
 }
 
 /// Returns the key or the value of an exported row; `name` is `key` or `value`. The row has either a field
@@ -346,16 +370,28 @@ mod tests {
     fn a_scanned_row_with_a_tuple_key_is_accepted() {
         let row = r#"{"key":"\u0002a\u0000","key_tuple":"(\"a\")","value":"b","version":1}"#;
         assert_eq!(
-            exported_row(row),
+            exported_row(row).map(|row| (row.key, row.value)),
             Ok((b"\x02a\x00".to_vec(), b"b".to_vec()))
         );
+    }
+
+    #[test]
+    fn an_expiry_is_a_whole_number() {
+        let expiry = |json: &str| {
+            let row = format!(r#"{{"key":"a","value":"b","expires_unix_ms":{json}}}"#);
+            exported_row(&row).map(|row| row.expiry)
+        };
+        assert_eq!(expiry("7"), Ok(Expiry::At { unix_ms: 7 }));
+        for invalid in ["null", "-1", "1.5", r#""7""#] {
+            assert!(expiry(invalid).is_err(), "{invalid}");
+        }
     }
 
     #[test]
     fn the_error_for_a_row_with_a_lease_says_how_to_import_it() {
         let reason = exported_row(r#"{"key":"a","value":"b","lease":7}"#).expect_err("a lease");
         assert!(
-            reason.contains("del(.lease)") && !reason.contains("--key"),
+            reason.contains("kvorum export") && !reason.contains("--key"),
             "{reason}"
         );
         assert!(

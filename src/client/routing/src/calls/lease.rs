@@ -4,6 +4,7 @@
 //! for one lease is a list with that lease. The list is empty if the lease doesn't exist or, for a grant, if the id is
 //! already in use.
 
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -16,8 +17,9 @@ use kvorum_protocol::v1::Lease;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::{lease, v1};
-use kvorum_types::{Error, ErrorKind, RequestId, Result, Timestamp};
+use kvorum_protocol::{feature, lease, v1};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, RequestId, Result, Timestamp, limits};
 
 /// New ids are below this limit, so that JSON represents them exactly.
 const ID_LIMIT: u64 = 1 << 53;
@@ -122,6 +124,26 @@ impl Connection {
     /// Returns the user's leases without their keys, ordered by id. Administrators get all leases.
     pub async fn leases(&self) -> Result<Vec<Lease>> {
         Ok(self.lease_request(0, What::List(true)).await?.leases)
+    }
+
+    /// Returns the remaining times of those leases that are running, whoever owns them. Ignores the id 0.
+    pub async fn remaining_lease_times(
+        &self,
+        ids: BTreeSet<u64>,
+    ) -> Result<HashMap<u64, Duration>> {
+        let ids: Vec<u64> = ids.into_iter().filter(|id| *id != 0).collect();
+        let mut times = HashMap::new();
+        for ids in ids.chunks(limits::MAX_GET_KEYS) {
+            let request = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
+            let key = keyspace::lease_record(ids[0]);
+            let reply = self.call_feature(feature::LEASE, key, request).await?;
+            let (numbers, _) = reply.as_chunks::<8>();
+            for [id, remaining_ms] in numbers.as_chunks::<2>().0 {
+                let remaining = Duration::from_millis(u64::from_be_bytes(*remaining_ms));
+                times.insert(u64::from_be_bytes(*id), remaining);
+            }
+        }
+        Ok(times)
     }
 
     /// Sends a request to the lessor. A grant with the id 0 gets a random id.

@@ -20,7 +20,7 @@ use crate::records::{RecordReader, SourceArgs};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{Error, Expiry, KeyRange, Result};
 
 /// The maximum number of wrong records that are listed for each replica.
 const MAX_EXAMPLES: usize = 10;
@@ -30,10 +30,10 @@ Examples:
   kvorum verify users.ndjson --key id --prefix user/
   kvorum verify /usr/share/dict/words --format lines --prefix word/
 
-Rows that are not in the file are ignored. For each record, the command needs memory for the key and about \
+Rows that are not in the file are ignored, and so are exported rows that have expired. For each record, the command needs memory for the key and about \
 100 more bytes.
 
-Exit code 1: a record is missing from a replica or has a different value.";
+Exit code 1: a record is missing from a replica or has a different value or expiry.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -42,8 +42,8 @@ pub struct Args {
     source: SourceArgs,
 }
 
-/// The records of the file: each key, with a checksum of its value.
-type ExpectedRecords = HashMap<Bytes, u128>;
+/// The records of the file: each key, with a checksum of its value, and its expiry.
+type ExpectedRecords = HashMap<Bytes, (u128, Expiry)>;
 
 #[derive(Default, Debug)]
 struct ReplicaDiff {
@@ -55,10 +55,17 @@ struct ReplicaDiff {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let hex = context.hex;
     let reading = tokio::task::spawn_blocking(move || read_expected(&args.source, hex));
-    let (expected, bad_lines) = reading
+    let (mut expected, bad_lines) = reading
         .await
         .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
     let map = admin::get_map(context).await?;
+    if expected
+        .values()
+        .any(|(_, expiry)| *expiry != Expiry::Never)
+    {
+        let now = context.client().await?.timestamp().await?;
+        expected.retain(|_, (_, expiry)| !expiry.has_passed(now));
+    }
 
     // Compare each replica with the records that belong to its shard.
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
@@ -111,7 +118,9 @@ fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64
     let mut bad_lines = 0;
     for next in RecordReader::open(source, hex)? {
         match next? {
-            Ok(record) => _ = expected.insert(record.key, xxh3_128(&record.value)),
+            Ok(record) => {
+                expected.insert(record.key, (xxh3_128(&record.value), record.expiry));
+            }
             Err(_) => bad_lines += 1,
         }
     }
@@ -154,7 +163,7 @@ async fn compare(
 }
 
 fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords, hex: bool) {
-    let Some(checksum) = expected.get(&row.key) else {
+    let Some((checksum, expiry)) = expected.get(&row.key) else {
         return;
     };
     let value = row
@@ -162,14 +171,23 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords, he
         .as_ref()
         .map(|record| record.value.as_ref())
         .unwrap_or_default();
-    if xxh3_128(value) == *checksum {
-        diff.present += 1;
+    // An export contains a lease as an expiry.
+    let has_expiry = |unix_ms| {
+        let record = row.record.as_ref();
+        record.is_some_and(|record| record.expires_unix_ms == unix_ms || record.lease != 0)
+    };
+    let difference = if xxh3_128(value) != *checksum {
+        "value"
+    } else if !expiry.unix_ms().is_none_or(has_expiry) {
+        "expiry"
     } else {
-        diff.wrong += 1;
-        if diff.examples.len() < MAX_EXAMPLES {
-            diff.examples
-                .push(format!("different value: {}", output::key(&row.key, hex)));
-        }
+        diff.present += 1;
+        return;
+    };
+    diff.wrong += 1;
+    if diff.examples.len() < MAX_EXAMPLES {
+        let key = output::key(&row.key, hex);
+        diff.examples.push(format!("different {difference}: {key}"));
     }
 }
 
@@ -183,7 +201,8 @@ mod tests {
             key: "k".into(),
             ..Row::default()
         };
-        let expected = ExpectedRecords::from([(row.key.clone(), xxh3_128(b"other"))]);
+        let expected =
+            ExpectedRecords::from([(row.key.clone(), (xxh3_128(b"other"), Expiry::Never))]);
         let mut diff = ReplicaDiff::default();
         compare_row(&mut diff, &row, &expected, false);
         compare_row(&mut diff, &row, &expected, true);

@@ -116,6 +116,7 @@ mod tests {
             line: line as u64,
             key,
             value: vec![0; value_bytes].into(),
+            expiry: Default::default(),
         }
     }
 

@@ -38,7 +38,7 @@ use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReade
 use crate::{output, progress};
 use batcher::{Batcher, MAX_BATCH_RECORDS, RUN_RECORDS};
 use kvorum_client::{Batch, BatchResult, Client};
-use kvorum_types::{Error, ErrorKind, Result, ShardId};
+use kvorum_types::{Error, ErrorKind, Result, ShardId, Timestamp};
 use window::InFlightWindow;
 
 /// The approximate memory limit for records that have been read but not written, in bytes.
@@ -90,7 +90,7 @@ strings. A number that is used as a key keeps its digits: 1.50 and 1.5 are diffe
 the string \"1\" are the same key.
 
 If several records have the same key, the last one in the file wins. Importing a file again gives the same \
-rows. Empty lines are skipped. Byte order marks and Windows line breaks are removed.
+rows. Exported rows keep their expiries, and those that have expired are skipped. Empty lines are skipped. Byte order marks and Windows line breaks are removed.
 
 With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
 over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
@@ -140,6 +140,8 @@ struct ImportStats {
     /// The number of records that replaced an existing value. The value may be from an earlier record of the
     /// same file.
     replaced: u64,
+    /// The number of records that were skipped, because they had expired before the import.
+    expired: u64,
     bytes: u64,
     bad_lines: u64,
 }
@@ -160,7 +162,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
     let started = Instant::now();
     let (lines, reader) = read_on_thread(records);
-    let mut import = Import::new(&client, args);
+    let mut import = Import::new(&client, args).await?;
     let mut result = import.write_all(lines).await;
     import.progress.finish_and_clear();
     if result.is_ok() {
@@ -219,6 +221,7 @@ fn read_on_thread(
 
 struct Import {
     client: Client,
+    started_at: Timestamp,
     file: String,
     on_error: BadLinePolicy,
     max_requests: usize,
@@ -256,12 +259,14 @@ struct FailedLines {
 }
 
 impl Import {
-    fn new(client: &Client, args: Args) -> Self {
+    async fn new(client: &Client, args: Args) -> Result<Self> {
         let max_requests = args.in_flight as usize;
         // While the largest possible batches are being written, there is still room to collect more records.
         let max_records = max_requests * MAX_BATCH_RECORDS + RUN_RECORDS;
-        Self {
-            client: client.with_deadline(args.retry_timeout),
+        let client = client.with_deadline(args.retry_timeout);
+        Ok(Self {
+            started_at: client.timestamp().await?,
+            client,
             file: args.source.name(),
             on_error: args.on_error,
             max_requests,
@@ -270,7 +275,7 @@ impl Import {
             writes: JoinSet::new(),
             stats: ImportStats::default(),
             progress: progress_bar(&args.source),
-        }
+        })
     }
 
     /// Writes all records up to the first error. After an invalid line, still writes all records before this
@@ -313,6 +318,8 @@ impl Import {
     fn add(&mut self, chunk: Vec<ParsedRecord>) -> Result<(), CliError> {
         for next in chunk {
             match next {
+                // Writing this record would only delete the key's current value.
+                Ok(record) if record.expiry.has_passed(self.started_at) => self.stats.expired += 1,
                 Ok(record) => {
                     let ready = self.window.add(record);
                     self.add_to_batch(ready);
@@ -403,7 +410,7 @@ async fn write_batch(
     if records.len() > 1 {
         let mut batch = Batch::new();
         for record in &records {
-            batch = batch.then_put(&record.key, record.value.clone());
+            batch = batch.then_put_with_expiry(&record.key, record.value.clone(), record.expiry);
         }
         match client.batch(batch).await {
             Ok(outcome) => {
@@ -427,7 +434,8 @@ async fn write_batch(
     }
 
     for record in records {
-        match client.put(&record.key, record.value.clone()).await {
+        let put = client.put_with_expiry(&record.key, record.value.clone(), record.expiry);
+        match put.await {
             Ok(written) => result.written.push((record, written.version)),
             Err(error) => {
                 let lines = format!("line {}", record.line);
@@ -462,16 +470,17 @@ fn report(
     let ImportStats {
         acknowledged,
         replaced,
+        expired,
         bytes,
         bad_lines,
     } = *stats;
     let rate = acknowledged as f64 / seconds.max(1e-9);
     let text = format!(
         "import {}: {acknowledged} records written, of which {replaced} replaced an existing value; \
-         {bytes} bytes; {bad_lines} invalid lines; {seconds:.1} s; {rate:.0} records/s",
+         {expired} expired; {bytes} bytes; {bad_lines} invalid lines; {seconds:.1} s; {rate:.0} records/s",
         if complete { "complete" } else { "stopped" }
     );
-    let json = fields!(stats => acknowledged, replaced, bytes, bad_lines)
+    let json = fields!(stats => acknowledged, replaced, expired, bytes, bad_lines)
         .and(json!({ "complete": complete, "seconds": seconds, "records_per_s": rate }));
     context.print(text, json)
 }

@@ -90,7 +90,7 @@ fn exported_file() -> impl Strategy<Value = File> {
     prop::collection::vec(row, 0..12).prop_map(|rows| {
         let mut text = Vec::new();
         for (key, value, hex) in &rows {
-            writeln!(text, "{}", exported_row(key, value, *hex)).expect("written to memory");
+            writeln!(text, "{}", exported_row(key, value, None, *hex)).expect("written to memory");
         }
         let rows = rows
             .into_iter()
@@ -229,7 +229,7 @@ fn write_in_any_order(records: RecordReader, choices: &[prop::sample::Index]) ->
 fn exported(rows: &Rows, hex: bool) -> File {
     let mut text = Vec::new();
     for (key, value) in rows {
-        writeln!(text, "{}", exported_row(key, value, hex)).expect("written to memory");
+        writeln!(text, "{}", exported_row(key, value, None, hex)).expect("written to memory");
     }
     File {
         text,
@@ -293,7 +293,7 @@ fn lines_that_import_would_change_are_not_exported() {
 async fn import(client: &Client, file: &File, prefix: &str) -> (ImportStats, Result<(), CliError>) {
     let args = file.args(prefix);
     let (lines, _reader) = read_on_thread(file.records(prefix));
-    let mut import = Import::new(client, args);
+    let mut import = Import::new(client, args).await.expect("a timestamp");
     let result = import.write_all(lines).await;
     (import.stats, result)
 }

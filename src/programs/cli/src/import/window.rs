@@ -91,6 +91,7 @@ mod tests {
             line: line as u64,
             key: vec![key].into(),
             value: Bytes::from(vec![0; 100]),
+            expiry: Default::default(),
         }
     }
 

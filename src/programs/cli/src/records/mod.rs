@@ -16,8 +16,9 @@ use kvorum_input_formats::array::ArrayScanner;
 pub use kvorum_input_formats::input::BadLine;
 use kvorum_input_formats::input::{self, LineReader, trim_line_break};
 use kvorum_input_formats::{csv, json};
+use kvorum_protocol::convert::checked_expiry;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Expiry, Result};
 
 /// The format of a file of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -100,6 +101,8 @@ pub struct InputRecord {
     /// The key, which starts with the value of `--prefix`.
     pub key: Bytes,
     pub value: Bytes,
+    /// Only exported rows can have an expiry.
+    pub expiry: Expiry,
 }
 
 impl InputRecord {
@@ -261,8 +264,10 @@ impl RecordReader {
                 }
             },
             None => {
-                let (key, value) = json::exported_row(object)?;
-                self.record(line, RecordId::Exported(&key), value)
+                let row = json::exported_row(object)?;
+                let expiry = checked_expiry(row.expiry).map_err(|error| error.message)?;
+                let record = self.record(line, RecordId::Exported(&row.key), row.value)?;
+                Ok(InputRecord { expiry, ..record })
             }
         }
     }
@@ -291,6 +296,7 @@ impl RecordReader {
             line,
             key: key.into(),
             value,
+            expiry: Expiry::Never,
         })
     }
 }

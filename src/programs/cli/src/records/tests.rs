@@ -39,6 +39,7 @@ fn record(line: u64, key: &str, value: &str) -> ParsedRecord {
         line,
         key: Bytes::from(key.to_owned()),
         value: Bytes::from(value.to_owned()),
+        expiry: Expiry::Never,
     })
 }
 
