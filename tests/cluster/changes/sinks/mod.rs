@@ -2,6 +2,7 @@
 
 mod bank;
 mod driver;
+mod foreign_rows;
 mod large;
 mod leases;
 mod recovery;
@@ -40,6 +41,14 @@ impl Replica {
         Self::Postgres(Box::new(
             Postgres::start().await.expect("PostgreSQL starts"),
         ))
+    }
+
+    /// Returns the client of a target that is a cluster.
+    fn client(&self) -> &Client {
+        match self {
+            Self::Cluster(_, client) => client,
+            Self::Postgres(_) => panic!("the target is PostgreSQL"),
+        }
     }
 
     fn url(&self) -> String {

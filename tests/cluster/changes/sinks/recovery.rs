@@ -130,7 +130,7 @@ async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()>
     };
     let client = source.client().await;
     put_all(&client, ["a", "b", "z"].iter(), "1").await;
-    target.put("foreign", "1").await?;
+    target.put("a", "1").await?;
     assert_needs_rebuild(&replica, &source).await;
     assert!(
         replica
@@ -165,6 +165,10 @@ async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()>
         ("TARGET", &replica.url()),
         ("COPY", &copy.nodes[0].grpc),
     ];
+    replica.sink(&source, "run --once --rebuild", 2).await;
+    for foreign in ["b", "c"] {
+        target.delete(foreign).await?;
+    }
     runbook::run(&source, "sink-fails#Rebuild the target", &variables).await;
 
     client
@@ -251,11 +255,13 @@ async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
 async fn a_nearly_empty_source_replaces_another_cluster_only_on_request() {
     let source = Cluster::start_single().await;
     let replica = Replica::cluster().await;
-    let Replica::Cluster(_, target) = &replica else {
-        unreachable!()
-    };
-    put_all(target, ["a", "b", "z"].iter(), "1").await;
-    put_all(&source.client().await, ["new"].iter(), "1").await;
+    let client = source.client().await;
+    put_all(&client, ["a", "b", "z"].iter(), "1").await;
+    replica.sink(&source, "run --once", 0).await;
+    for key in ["a", "b", "z"] {
+        client.delete(key).await.expect("deleted");
+    }
+    put_all(&client, ["new"].iter(), "1").await;
     assert!(
         replica
             .sink(&source, "run --once --rebuild", 2)

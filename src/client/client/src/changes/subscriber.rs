@@ -638,6 +638,39 @@ impl Client {
         }
     }
 
+    /// Returns whether a key in a range was put after `after`, up to and including `up_to`. The errors are those of
+    /// [`changes_at`](Self::changes_at).
+    pub(crate) async fn has_puts(
+        &self,
+        range: KeyRange,
+        after: Timestamp,
+        up_to: Timestamp,
+    ) -> Result<bool> {
+        let mut unread = vec![ChangelogRequest { range, after }];
+        let mut lock_backoff = LOCKED_BACKOFF;
+        while let Some(part) = unread.pop() {
+            if part.after >= up_to {
+                continue;
+            }
+            let page = self.changes_up_to(part.clone(), up_to, false).await?;
+            let mut changes = page.transactions.iter().flat_map(|txn| &txn.changes);
+            if changes.any(|change| change.value.is_some()) {
+                return Ok(true);
+            }
+            if page.through <= part.after {
+                lock_backoff.wait().await;
+            }
+            for range in part.range.without([&page.range]) {
+                unread.push(ChangelogRequest { range, ..part });
+            }
+            unread.push(ChangelogRequest {
+                range: page.range,
+                after: page.through,
+            });
+        }
+        Ok(false)
+    }
+
     async fn changes_up_to(
         &self,
         part: ChangelogRequest,

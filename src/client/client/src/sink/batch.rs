@@ -20,6 +20,7 @@ use bytes::Bytes;
 use super::checkpoint::Checkpoint;
 use super::dead_letters::DeadLetters;
 use super::event::SinkEvent;
+use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use crate::{ChangeEvent, Client, CursorState, Delivery};
 use kvorum_protocol::convert;
@@ -230,6 +231,11 @@ impl SinkBatch<'_> {
     /// Returns the sink that the batch belongs to.
     pub fn sink(&self) -> &SinkInfo {
         self.sink
+    }
+
+    /// Returns the check that [`Target::clear`](super::Target::clear) makes before it deletes rows.
+    pub fn foreign_rows(&self) -> ForeignRows {
+        ForeignRows::new(self.source, self.sink)
     }
 
     /// Reports that the target will never accept an event. If the sink has a dead-letter list, adds the event to it and

@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use super::batch::{Reader, SinkBatch, count_rows, oversized};
 use super::checkpoint::{Checkpoint, Position};
 use super::dead_letters::DeadLetters;
+use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::last_copy;
 use super::read_ahead::ReadAhead;
@@ -318,8 +319,16 @@ impl Driver {
         })
     }
 
-    /// Fails if the source has so few rows that clearing the target could delete their last copy.
+    /// Fails if clearing the target would lose rows that others have written.
+    pub(super) async fn check_no_foreign_rows(&mut self) -> Result<()> {
+        let mut rows = ForeignRows::new(&self.client, &self.sink);
+        self.target.find_foreign_rows(&self.sink, &mut rows).await?;
+        rows.finish()
+    }
+
+    /// Fails if clearing the target could delete the last copy of rows: others have written them, or the source has too few.
     pub(super) async fn check_source_can_replace_target(&mut self) -> Result<()> {
+        self.check_no_foreign_rows().await?;
         if self.allows_empty_source {
             return Ok(());
         }

@@ -26,12 +26,12 @@ mod registration;
 
 // What a target sees.
 mod batch;
+mod foreign_rows;
 mod target;
 mod verify;
 
 // The target for another cluster.
 mod cluster;
-mod deleted_ranges;
 
 // The loop that writes batches.
 pub(crate) mod driver;
@@ -49,6 +49,7 @@ pub use async_trait::async_trait;
 pub use batch::SinkBatch;
 pub use cluster::ClusterTarget;
 pub use event::SinkEvent;
+pub use foreign_rows::ForeignRows;
 pub use handle::SinkHandle;
 pub use info::SinkInfo;
 pub use status::{SinkState, SinkStatus};
@@ -132,6 +133,8 @@ impl SinkBuilder {
     /// Makes the sink take over at once, delete the target's rows, and copy a new snapshot. Readers of the target see
     /// incomplete data until it is done. Once the rows are deleted, any later start continues the rebuild.
     ///
+    /// The sink ends with `Invalid`, and changes nothing, if it would lose [rows that others have written](ForeignRows).
+    ///
     /// If another process is sending to an [untracked](TargetState::Untracked) target, the rebuild first waits for up to
     /// that process's [`takeover_after`](Self::takeover_after).
     pub fn rebuild(mut self) -> Self {
@@ -175,7 +178,8 @@ impl SinkBuilder {
     /// `Invalid` if an option is invalid. Temporary errors are retried. [`SinkHandle::ended`] returns the others:
     ///
     /// - `TooOld` if the target needs a [`rebuild`](Self::rebuild), for example because the changelog was truncated,
-    /// - `Invalid` if the target refuses a row, if the sink had other prefixes, or if a rebuild would lose most rows,
+    /// - `Invalid` if the target refuses a row, if rows of others are in the way, if the sink had other prefixes, or if
+    ///   a rebuild would lose most rows,
     /// - `Denied` if either side rejects the credentials.
     pub fn start(self) -> Result<SinkHandle> {
         if !(1000..=limits::MAX_DEADLINE_MS.into()).contains(&self.lease.as_millis()) {

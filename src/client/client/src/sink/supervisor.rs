@@ -27,15 +27,24 @@ pub(super) async fn run(mut driver: Driver) {
         },
     };
     if error.kind == ErrorKind::TooOld {
-        error.message += &format!(
-            ". Nothing was skipped. First check that the source is the right cluster and has the data, because the \
-             target may be the last copy. To delete the target's rows and copy them again, run `kvorum sink run {} \
-             --rebuild` with the same options",
-            driver.sink.name
-        );
+        add_advice(&mut driver, &mut error).await;
     }
     publish_end(&driver, error);
     registration.release(SinkState::Failed).await;
+}
+
+/// Says what to do about a target at which the sink can't continue. Advises a rebuild only if it would not be refused
+/// because of foreign rows.
+async fn add_advice(driver: &mut Driver, error: &mut Error) {
+    let advice = match driver.check_no_foreign_rows().await {
+        Ok(()) => format!(
+            "First check that the source is the right cluster and has the data, because the target may be the last \
+             copy. To delete the sink's rows and copy them again, run `kvorum sink run {} --rebuild` with the same options",
+            driver.sink.name
+        ),
+        Err(obstacle) => format!("The rows can't be copied again: {}", obstacle.message),
+    };
+    error.message += &format!(". Nothing was skipped. {advice}");
 }
 
 fn publish_end(driver: &Driver, error: Error) {
@@ -84,7 +93,7 @@ async fn check_rebuild(driver: &mut Driver) -> Result<()> {
     loop {
         match driver.check_source_can_replace_target().await {
             Err(error) if is_transient(&error) => {
-                tracing::warn!(sink = driver.sink.name, %error, "can't count the rows before the rebuild; retrying");
+                tracing::warn!(sink = driver.sink.name, %error, "can't check the rows before the rebuild; retrying");
                 driver.progress.status.lock().retry_error = Some(error);
             }
             checked => return checked,

@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::batch::SinkBatch;
+use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::verify::Comparison;
 use kvorum_types::{Error, Result};
@@ -52,8 +53,16 @@ pub trait Target: Send {
     /// Deletes all rows of this sink, or tells the receivers to do so, before a rebuild sends a new snapshot.
     ///
     /// The batch has no events, and the checkpoint stays as it is. Each transaction must lock the checkpoint and call
-    /// [`SinkBatch::check`]. After an interruption, the call is repeated with the same [`SinkBatch::id`].
+    /// [`SinkBatch::check`]. After an interruption, the call is repeated with the same [`SinkBatch::id`]. A target that
+    /// others can write to first makes the check [`SinkBatch::foreign_rows`].
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()>;
+
+    /// Passes the rows that [`clear`](Self::clear) would delete to `rows`, in key order, except those that the sink has
+    /// certainly written. With them, the driver refuses a rebuild before it changes anything. May be called without
+    /// `open`. Must not write.
+    async fn find_foreign_rows(&mut self, _sink: &SinkInfo, _rows: &mut ForeignRows) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns up to 256 bytes that describe an untracked target after the last write, such as a sequence number. They
     /// are stored with the checkpoint. With [`SinkInfo::receipt`], `open` can then detect that the target has lost data.
@@ -104,7 +113,7 @@ impl Default for TargetOptions {
 pub enum TargetState {
     /// The target has neither a checkpoint nor rows of this sink.
     Empty,
-    /// The target has rows, but no checkpoint. Only a rebuild may replace them.
+    /// The target has rows, but no checkpoint. Only a rebuild may replace them, unless they are [foreign](ForeignRows).
     Occupied,
     /// The stored checkpoint.
     Checkpoint(Bytes),

@@ -15,10 +15,11 @@ use super::checkpoint::Checkpoint;
 use super::info::SinkInfo;
 use crate::{ChangeEvent, ChangeStream, Client, Cursor, CursorState, Row, Since, SubscribeOptions};
 use kvorum_protocol::convert;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, Expiry, Record, Result, Timestamp};
 
 /// The maximum length of [`Verification::examples`].
 const MAX_EXAMPLES: usize = 100;
+const LEASES_PER_LOOKUP: usize = 1_000;
 
 kvorum_types::named_enum! {
     /// How a key differs between the source and the target.
@@ -28,7 +29,7 @@ kvorum_types::named_enum! {
         Missing = "missing",
         /// Only the target has the key.
         Extra = "extra",
-        /// The values differ.
+        /// The values differ, or the expiries in another cluster.
         Changed = "changed",
     }
 }
@@ -43,7 +44,7 @@ pub struct Verification {
     pub equal: u64,
     /// The number of keys that differ.
     pub differences: u64,
-    /// The first 100 keys that differ.
+    /// Up to 100 keys that differ, in key order.
     pub examples: Vec<(Bytes, Difference)>,
 }
 
@@ -56,8 +57,13 @@ pub struct Comparison {
     /// The first row of the source that has not been compared.
     next: Option<Row>,
     previous_key: Option<Vec<u8>>,
-    /// The target may have deleted the keys that expire up to this time.
-    pub(super) expired_unix_ms: u64,
+    /// The time of a target that expires keys by itself. It may have deleted the keys that expire up to this time, and those
+    /// whose leases have ended.
+    pub(super) expired_unix_ms: Option<u64>,
+    /// The leased keys that such a target lacks, each with its lease, which has not been looked up yet.
+    missing_leased: Vec<(Bytes, u64)>,
+    /// Whether the target passes only some of its rows, so that no row counts as missing.
+    is_partial: bool,
     result: Verification,
 }
 
@@ -69,9 +75,20 @@ impl Comparison {
             source: None,
             next: None,
             previous_key: None,
-            expired_unix_ms: 0,
+            expired_unix_ms: None,
+            missing_leased: Vec::new(),
+            is_partial: false,
             result: Verification::default(),
         }
+    }
+
+    /// Starts to compare some of the target's rows with the current rows of the source.
+    pub(super) async fn of_some_rows(client: Client, sink: SinkInfo) -> Result<Self> {
+        let now = client.timestamp().await?;
+        let mut comparison = Self::new(client, sink);
+        comparison.is_partial = true;
+        comparison.start_at(now).await?;
+        Ok(comparison)
     }
 
     /// Starts to read the source at the target's checkpoint. `None` means that the target has no checkpoint.
@@ -90,6 +107,10 @@ impl Comparison {
                 self.sink.name
             ))
         })?;
+        self.start_at(at).await
+    }
+
+    async fn start_at(&mut self, at: Timestamp) -> Result<()> {
         // A subscription with this cursor first delivers all rows at `at`, in key order.
         let state = CursorState::Scanning {
             at,
@@ -116,6 +137,26 @@ impl Comparison {
         key: &[u8],
         matches: impl FnOnce(&[u8]) -> bool + Send,
     ) -> Result<()> {
+        self.compare(key, |source| matches(&source.value)).await
+    }
+
+    /// Like [`row`](Self::row), for a row of another cluster, which must also have the right expiry.
+    pub(super) async fn copied_row(&mut self, Row { key, record: copy }: &Row) -> Result<()> {
+        let matches = |source: &Record| {
+            let has_right_expiry = match source.lease {
+                0 => copy.expiry == source.expiry,
+                _ => copy.expiry != Expiry::Never,
+            };
+            has_right_expiry && copy.value == source.value
+        };
+        self.compare(key, matches).await
+    }
+
+    async fn compare(
+        &mut self,
+        key: &[u8],
+        matches: impl FnOnce(&Record) -> bool + Send,
+    ) -> Result<()> {
         let previous = self.previous_key.replace(key.to_vec());
         if previous.is_some_and(|previous| previous.as_slice() >= key) {
             let key = convert::printable(key);
@@ -134,7 +175,12 @@ impl Comparison {
             .sink
             .omitted
             .remove(&row.record.value)
-            .is_ok_and(|value| matches(&value));
+            .is_ok_and(|value| {
+                matches(&Record {
+                    value,
+                    ..row.record
+                })
+            });
         if is_equal {
             self.result.equal += 1;
         } else {
@@ -152,7 +198,14 @@ impl Comparison {
             ));
         }
         self.record_missing_before(None).await?;
+        self.record_missing_leased().await?;
+        self.result.examples.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(self.result)
+    }
+
+    /// Returns the differences among the rows so far.
+    pub(super) fn into_result(self) -> Verification {
+        self.result
     }
 
     /// Records the source's rows before `end` as missing from the target. `None` means all remaining rows.
@@ -160,11 +213,32 @@ impl Comparison {
         let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
         while let Some(row) = self.next.take_if(|row| is_before_end(&row.key)) {
             let expiry_unix_ms = row.record.expiry.unix_ms();
-            let has_expired = expiry_unix_ms.is_some_and(|expiry| expiry <= self.expired_unix_ms);
-            if !has_expired {
-                self.record(&row.key, Difference::Missing);
+            match self.expired_unix_ms {
+                _ if self.is_partial => {}
+                Some(now) if expiry_unix_ms.is_some_and(|expiry| expiry <= now) => {}
+                Some(_) if row.record.lease != 0 => {
+                    let key = Bytes::copy_from_slice(&row.key);
+                    self.missing_leased.push((key, row.record.lease));
+                }
+                _ => self.record(&row.key, Difference::Missing),
+            }
+            if self.missing_leased.len() >= LEASES_PER_LOOKUP {
+                self.record_missing_leased().await?;
             }
             self.advance().await?;
+        }
+        Ok(())
+    }
+
+    /// Records those of `missing_leased` whose leases are still running.
+    async fn record_missing_leased(&mut self) -> Result<()> {
+        let missing = std::mem::take(&mut self.missing_leased);
+        let leases = missing.iter().map(|(_, lease)| *lease).collect();
+        let running = self.client.connection.remaining_lease_times(leases).await?;
+        for (key, lease) in missing {
+            if running.contains_key(&lease) {
+                self.record(&key, Difference::Missing);
+            }
         }
         Ok(())
     }

@@ -8,17 +8,22 @@
 use kvorum_types::{Error, Result};
 
 use super::connection::{Connection, TABLE_TIMEOUT, get, within};
-use super::layout::Column;
+use super::layout::{Column, FIXED_COLUMNS};
 
 const COMMENT_PREFIX: &str = "kvorum: ";
 /// The column with the exact value, if `jsonb` can't represent it. A table that the user has created may lack this column.
 pub const EXACT_VALUE: &str = "value_bytes";
+/// The column by which the sink recognises its own rows: see [`authorship`](super::authorship).
+pub const ROW_HASH: &str = "kvorum_hash";
 
 /// The optional columns of a table.
 #[derive(Default)]
 pub struct TableColumns {
     pub typed: Vec<Column>,
     pub has_exact_value: bool,
+    pub has_row_hash: bool,
+    /// The quoted names of the columns that a user has added, except generated ones.
+    pub others: Vec<String>,
 }
 
 impl TableColumns {
@@ -31,14 +36,21 @@ impl TableColumns {
         for row in connection.query(query, &[&table]).await? {
             let name: String = get(&row, 0)?;
             let comment: Option<String> = get(&row, 1)?;
-            columns.has_exact_value |= name == EXACT_VALUE;
-            if let Some(definition) = comment
+            if name == EXACT_VALUE {
+                columns.has_exact_value = true;
+            } else if name == ROW_HASH {
+                columns.has_row_hash = true;
+            } else if let Some(definition) = comment
                 .as_deref()
                 .and_then(|comment| comment.strip_prefix(COMMENT_PREFIX))
             {
                 columns.typed.push(format!("{name}:{definition}").parse()?);
             } else if let Some(column) = listed.iter().copied().find(|column| column.name == name) {
                 columns.typed.push(column.clone());
+            } else if FIXED_COLUMNS.iter().all(|(fixed, _)| *fixed != name) {
+                columns
+                    .others
+                    .push(format!("\"{}\"", name.replace('"', "\"\"")));
             }
         }
         Ok(columns)
@@ -65,8 +77,15 @@ pub async fn add(connection: &Connection, table: &str, column: &Column) -> Resul
     let definition = format!("{COMMENT_PREFIX}{kind}={path}");
     let query = "SELECT col_description(attrelid, attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2";
     if let Some(existing) = connection.query(query, &[&table, name]).await?.first() {
-        if get::<Option<String>>(existing, 0)? == Some(definition) {
+        let comment = get::<Option<String>>(existing, 0)?.unwrap_or_default();
+        if comment == definition {
             return Ok(());
+        }
+        if !comment.starts_with(COMMENT_PREFIX) {
+            return Err(Error::invalid(format!(
+                "the table {table} already has a column {name}, and its comment doesn't say that a sink has written it: \
+                 choose another name for --column, or rename that column"
+            )));
         }
         return Err(Error::invalid(format!(
             "the column {name} of the table {table} has another definition in its comment. To replace it, run `ALTER \

@@ -179,6 +179,12 @@ impl Connection {
         get(row, 0)
     }
 
+    /// Returns whether a table with this quoted name exists.
+    pub async fn has_table(&self, table: &str) -> Result<bool> {
+        self.value("SELECT to_regclass($1) IS NOT NULL", &[&table])
+            .await
+    }
+
     /// Begins a transaction that holds the sink's lock.
     pub async fn begin(&self) -> Result<()> {
         let statements = format!(

@@ -4,8 +4,9 @@ use std::str::FromStr;
 
 use itertools::Itertools;
 use kvorum_types::{Error, KeyRange, Result, printable, quoted_key};
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::columns::EXACT_VALUE;
+use super::columns::{EXACT_VALUE, ROW_HASH};
 use crate::Options;
 
 /// PostgreSQL silently truncates longer names.
@@ -68,7 +69,9 @@ impl FromStr for Column {
             None => (None, name),
         };
         check_name(name)?;
-        if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name) || name == EXACT_VALUE {
+        if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name)
+            || [EXACT_VALUE, ROW_HASH].contains(&name)
+        {
             return Err(Error::invalid(format!(
                 "every table already has a column {name}: choose another name"
             )));
@@ -115,6 +118,8 @@ pub struct Layout {
     /// Sorted by their first keys.
     pub tables: Vec<Table>,
     columns: Vec<Column>,
+    /// Makes the hashes of rows depend on the sink's name. It fits into a `bigint`.
+    pub hash_seed: u64,
 }
 
 impl Layout {
@@ -176,6 +181,7 @@ impl Layout {
         Ok(Self {
             tables,
             columns: options.columns.clone(),
+            hash_seed: xxh3_64(sink.as_bytes()) >> 1,
         })
     }
 

@@ -13,6 +13,7 @@
 //! No statement truncates or rewrites a table, because a reader's older snapshot would then find it empty. After any
 //! error, the connection is closed, which rolls the transaction back.
 
+mod authorship;
 mod columns;
 mod connection;
 mod foreign_keys;
@@ -22,7 +23,7 @@ mod schema;
 mod verify;
 
 use kvorum_client::sink::{
-    Comparison, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait,
+    Comparison, ForeignRows, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait,
 };
 use kvorum_types::Result;
 
@@ -120,12 +121,27 @@ impl Target for Postgres {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let (connection, layout) = self.begin(batch).await?;
+        // Others may read the tables, but can't write between the check and the deletion.
+        for table in &layout.tables {
+            let lock = format!("LOCK TABLE {} IN EXCLUSIVE MODE", table.quoted());
+            connection.run(&lock).await?;
+        }
+        let mut foreign = batch.foreign_rows();
+        authorship::find_foreign_rows(&connection, &layout, &mut foreign).await?;
+        foreign.finish()?;
+
         schema::clear(&connection, &layout).await?;
         let update = "UPDATE kvorum_sinks SET layout = $2, watermark = NULL WHERE name = $1";
         connection
             .query(update, &[&batch.sink().name, &layout.describe()])
             .await?;
         self.commit(connection, layout).await
+    }
+
+    async fn find_foreign_rows(&mut self, sink: &SinkInfo, rows: &mut ForeignRows) -> Result<()> {
+        let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
+        let connection = self.server.connect(&self.options, sink).await?;
+        authorship::find_foreign_rows(&connection, &layout, rows).await
     }
 
     async fn count_rows(&mut self, sink: &SinkInfo) -> Result<Option<u64>> {

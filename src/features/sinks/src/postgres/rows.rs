@@ -12,15 +12,18 @@
 //!
 //! A row is *refused* if PostgreSQL rejects its data, for example because of a constraint. This concerns only that row: the
 //! other rows of the batch are still written. A row is *outdated* if the table still has the old value of a refused key.
+//!
+//! No statement changes a [foreign row](super::authorship). If one is in the way, the batch fails.
 
 use std::collections::HashSet;
 
 use itertools::Itertools;
-use kvorum_client::sink::{SinkBatch, SinkEvent};
+use kvorum_client::sink::{ForeignRows, SinkBatch, SinkEvent};
 use kvorum_types::{Error, Result, printable};
 use tokio_postgres::error::SqlState;
 
-use super::columns::{EXACT_VALUE, TableColumns, expression, storable};
+use super::authorship;
+use super::columns::{EXACT_VALUE, ROW_HASH, TableColumns, expression, storable};
 use super::connection::{Connection, REQUEST_TIMEOUT, get, refusal, within};
 use super::foreign_keys::ForeignKey;
 use super::layout::{FIXED_COLUMNS, Layout, Table};
@@ -154,6 +157,7 @@ fn keys_of(rows: &[&SinkEvent]) -> Vec<String> {
 
 struct TableWriter<'a> {
     connection: &'a Connection,
+    layout: &'a Layout,
     /// The quoted name.
     table: String,
     columns: TableColumns,
@@ -162,7 +166,7 @@ struct TableWriter<'a> {
 
 impl<'a> TableWriter<'a> {
     /// Reads the definition of a table. Nobody can add a column, a foreign key or a trigger until the commit.
-    async fn lock(connection: &'a Connection, layout: &Layout, table: &Table) -> Result<Self> {
+    async fn lock(connection: &'a Connection, layout: &'a Layout, table: &Table) -> Result<Self> {
         let name = table.quoted();
         connection
             .run(&format!("LOCK TABLE {name} IN ROW EXCLUSIVE MODE"))
@@ -171,6 +175,7 @@ impl<'a> TableWriter<'a> {
         let foreign_keys = ForeignKey::referencing(connection, &name).await?;
         Ok(Self {
             connection,
+            layout,
             table: name,
             columns,
             foreign_keys,
@@ -205,12 +210,35 @@ impl<'a> TableWriter<'a> {
 
     /// Returns the number of rows that existed.
     async fn delete(&self, keys: &[String]) -> Result<u64> {
-        let statement = format!("DELETE FROM {} WHERE key = ANY($1)", self.table);
-        within(
+        let statement = format!(
+            "DELETE FROM {} AS stored WHERE key = ANY($1) AND {}",
+            self.table,
+            authorship::may_change(self.layout)
+        );
+        let deleted_rows = within(
             REQUEST_TIMEOUT,
             self.connection.client.execute(&statement, &[&keys]),
         )
-        .await
+        .await?;
+        if deleted_rows < keys.len() as u64 {
+            self.check_not_foreign(keys).await?;
+        }
+        Ok(deleted_rows)
+    }
+
+    /// Fails if one of the keys has a foreign row.
+    async fn check_not_foreign(&self, keys: &[String]) -> Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let query = format!(
+            "SELECT key FROM {} AS stored WHERE key = ANY($1) AND NOT {} ORDER BY key",
+            self.table,
+            authorship::may_change(self.layout)
+        );
+        let rows = self.connection.query(&query, &[&keys]).await?;
+        let foreign: Vec<String> = rows.iter().map(|row| get(row, 0)).try_collect()?;
+        ForeignRows::refuse(foreign.len() as u64, &foreign)
     }
 
     /// Writes the rows that PostgreSQL accepts, and leaves the others in `changes`.
@@ -241,7 +269,9 @@ impl<'a> TableWriter<'a> {
         // Retry the refused rows in reverse order. If each row can only be written after the next one, the original
         // order would write one row per attempt, while the reverse order writes them all in one.
         changes.written = changes.refused.iter().rev().map(|(row, _)| *row).collect();
-        Ok(())
+
+        // A foreign row is not updated, so the insertion of its key is refused.
+        self.check_not_foreign(&keys_of(&changes.written)).await
     }
 
     /// Deletes the outdated rows of refused keys, and tries to insert the new ones. Returns the rows that are still
@@ -311,6 +341,7 @@ impl<'a> TableWriter<'a> {
         let typed = self.columns.typed.iter().map(|column| column.name.as_str());
         fixed
             .chain(self.columns.has_exact_value.then_some(EXACT_VALUE))
+            .chain([ROW_HASH])
             .chain(typed)
             .collect()
     }
@@ -418,7 +449,8 @@ impl<'a> TableWriter<'a> {
                       CASE WHEN replaced IS NOT NULL THEN exact END AS {EXACT_VALUE}
                  FROM unnest($1::text[], $2::bytea[], $3::bytea[], $4::bigint[], $5::bytea[])
                    AS input (key, exact, replaced, commit_ts, key_bytes)
-             ), changed AS (SELECT *{} FROM parsed)",
+             ), changed AS (SELECT *, {} AS {ROW_HASH}{} FROM parsed)",
+            authorship::hash(self.layout, "parsed"),
             typed.collect::<String>()
         );
         if are_new {
@@ -429,10 +461,11 @@ impl<'a> TableWriter<'a> {
             .iter()
             .map(|name| format!("{name} = changed.{name}"))
             .join(", ");
+        let may_change = authorship::may_change(self.layout);
         format!(
             "{new}, updated AS (
                UPDATE {table} AS stored SET {assignments} FROM changed
-                WHERE stored.key = changed.key AND stored.key = ANY($1) RETURNING stored.key
+                WHERE stored.key = changed.key AND stored.key = ANY($1) AND {may_change} RETURNING stored.key
              ) INSERT INTO {table} ({all}) SELECT {all} FROM changed
                 WHERE NOT EXISTS (SELECT FROM updated WHERE updated.key = changed.key)"
         )

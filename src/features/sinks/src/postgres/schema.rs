@@ -17,14 +17,14 @@
 use kvorum_client::sink::{SinkInfo, TargetState};
 use kvorum_types::{Error, Result};
 
-use super::columns;
 use super::connection::{Connection, LOCK_CLASS, TABLE_TIMEOUT, get, within};
 use super::layout::{FIXED_COLUMNS, Layout, Table};
+use super::{authorship, columns};
 use crate::errors;
 
 /// `layout` and `watermark` are null if the tables don't match the checkpoint, until a rebuild has cleared them.
 const SINK_COLUMNS: &str = "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
-const ROW_COLUMNS: &str = r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea, value_bytes bytea"#;
+const ROW_COLUMNS: &str = r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea, value_bytes bytea, kvorum_hash bigint"#;
 
 /// Prepares the database in the current transaction, and returns its state.
 pub async fn prepare(
@@ -49,6 +49,7 @@ pub async fn prepare(
             damage.get_or_insert(format!("the table {name} no longer exists"));
         }
         check_table(connection, table, sink).await?;
+        authorship::add_column(connection, &name).await?;
         has_rows |= connection
             .value::<bool>(&format!("SELECT EXISTS (SELECT FROM {name})"), &[])
             .await?;
@@ -164,7 +165,7 @@ impl StoredSink {
 }
 
 pub async fn read_sink(connection: &Connection, sink: &SinkInfo) -> Result<Option<StoredSink>> {
-    if !exists(connection, "kvorum_sinks").await? {
+    if !connection.has_table("kvorum_sinks").await? {
         return Ok(None);
     }
     let query =
@@ -180,16 +181,10 @@ pub async fn read_sink(connection: &Connection, sink: &SinkInfo) -> Result<Optio
         .transpose()
 }
 
-async fn exists(connection: &Connection, table: &str) -> Result<bool> {
-    connection
-        .value("SELECT to_regclass($1) IS NOT NULL", &[&table])
-        .await
-}
-
 /// Creates a table unless it exists. Returns whether it was missing. `IF NOT EXISTS` would need the privilege `CREATE`
 /// even for an existing table.
 async fn create_table(connection: &Connection, table: &str, columns: &str) -> Result<bool> {
-    let is_missing = !exists(connection, table).await?;
+    let is_missing = !connection.has_table(table).await?;
     if is_missing {
         connection
             .run(&format!("CREATE TABLE {table} ({columns})"))
@@ -203,7 +198,7 @@ pub async fn count_rows(connection: &Connection, layout: &Layout) -> Result<u64>
     let mut count = 0;
     for table in &layout.tables {
         let name = table.quoted();
-        if exists(connection, &name).await? {
+        if connection.has_table(&name).await? {
             let query = format!("SELECT count(*) FROM {name}");
             let row = within(TABLE_TIMEOUT, connection.client.query_one(&query, &[])).await?;
             count += get::<i64>(&row, 0)?.cast_unsigned();

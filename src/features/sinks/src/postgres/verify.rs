@@ -91,7 +91,7 @@ async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
 }
 
 /// Compares two documents as `jsonb` does. `serde_json::Value` would round numbers, and reject deep nesting.
-fn is_same_json(source: &[u8], stored: &str) -> bool {
+pub fn is_same_json(source: &[u8], stored: &str) -> bool {
     digest(source).is_some_and(|source| Some(source) == digest(stored.as_bytes()))
 }
 

@@ -13,7 +13,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
 use crate::{input, output, progress, serve};
-use kvorum_client::sink::{ClusterTarget, SinkBuilder, Target};
+use kvorum_client::sink::{ClusterTarget, Difference, SinkBuilder, Target};
 use kvorum_client::{Client, Credentials, SubscribeOptions};
 use kvorum_types::{Error, KeyRange, Result};
 use target_args::TargetArgs;
@@ -64,7 +64,8 @@ pub struct RunArgs {
     /// Confirm that a webhook has no rows yet. Its first start needs this.
     #[arg(long, requires = "once", conflicts_with = "rebuild")]
     first_run: bool,
-    /// Take over at once, delete the target's rows, and copy them again.
+    /// Take over at once, delete the sink's rows in the target, and copy them again. Refused if this would lose rows that
+    /// others have written to PostgreSQL or to another cluster.
     #[arg(long)]
     rebuild: bool,
     /// Rebuild even if the source has, or may have, fewer than half as many keys as the target.
@@ -213,7 +214,11 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
         "keys at {}: {} equal, {} different",
         result.ts, result.equal, result.differences
     );
-    if result.differences > 0 {
+    let is_missing = |(_, difference): &(_, Difference)| *difference == Difference::Missing;
+    if !result.examples.iter().all(is_missing) {
+        text += "\nOthers may have written the extra or changed rows, and the target may be their only copy: see \
+                 docs/guides/sinks.md#rows-of-others.";
+    } else if result.differences > 0 {
         text += "\nTo copy all rows again, run the sink with --rebuild.";
     }
     let json = json!({ "ts": result.ts.0, "examples": examples })
