@@ -7,6 +7,7 @@ mod control;
 mod costs;
 mod leftovers;
 mod limits;
+mod restores;
 mod starts;
 mod takeover;
 mod timers;
