@@ -119,7 +119,7 @@ class Load:
         await self.client.transact(body)
 
     async def write_and_query(self):
-        """Queries wait for the client's own writes, so they fail if an index stops."""
+        """Queries wait for all acknowledged writes, so they fail if an index stops."""
         serial, group = new_name(), random.randrange(50)
         text = " ".join([serial, *(any_key("word", WORDS) for _ in range(20))])
         await self.client.put_json(any_key(SINK_PREFIX, DOCUMENTS), {"serial": serial, "group": group, "text": text})

@@ -146,8 +146,7 @@ def offer(product_id: str) -> Reply:
 @app.get("/tags/<tag>")
 def list_tag(tag: str) -> Reply:
     """Lists the products with a tag, the cheapest first."""
-    # Another worker may have handled the customer's previous request, so this client's own writes are not enough.
-    query = products.query("tags", "tags = ?", tag, order_by="price", page_size=PAGE_SIZE, freshness="latest")
+    query = products.query("tags", "tags = ?", tag, order_by="price", page_size=PAGE_SIZE)
     page = query.page(page_token())
     found = [{"id": item.key, "name": item.value.name, "price": item.value.price} for item in page.items]
     return {"products": found, "next": page.next_token.hex() if page.next_token else None}
@@ -166,7 +165,6 @@ def search() -> Reply:
         weights={"name": 10},
         highlight_words=20,
         page_size=PAGE_SIZE,
-        freshness="latest",
     ).page(page_token())
     found = [{"id": item.key, "name": item.value.name, "highlights": item.highlights} for item in page.items]
     return {"products": found, "total": page.total_hits, "next": page.next_token.hex() if page.next_token else None}

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{HaltedRow, IndexKind, IndexPhase, IndexSpec, RowErrorPolicy};
+use kvorum::client::{Freshness, HaltedRow, IndexKind, IndexPhase, IndexSpec, RowErrorPolicy};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
@@ -192,7 +192,12 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
             .put(key(number % KEYS), row((1 << 40) + number, &mut random))
             .await?;
         let from = Instant::now();
-        let page = client.query("bench_value").limit(1).page().await?;
+        let page = client
+            .query("bench_value")
+            .limit(1)
+            .freshness(Freshness::OwnWrites)
+            .page()
+            .await?;
         if page.watermark < written.commit_ts {
             return Err("the result of a query doesn't include the client's own write".into());
         }
@@ -241,6 +246,7 @@ async fn catch_up(system: &System, load: &Load) -> Result<Measurement> {
         .with_deadline(TIMEOUT)
         .query(&spec.name)
         .limit(1)
+        .allow_incomplete()
         .at_least(end)
         .page()
         .await?;

@@ -244,8 +244,8 @@ async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResu
     query = match (args.at_least, rand::random_range(0..4)) {
         (None, _) => query.freshness(Freshness::Stale),
         (Some(ts), 0) => query.freshness(Freshness::Stale).at_least(Timestamp(ts)),
-        (Some(_), 1) => query.freshness(Freshness::Latest),
         // The client must remember its last commit by itself.
+        (Some(_), 1) => query.freshness(Freshness::OwnWrites),
         (Some(_), _) => query,
     };
     let page = query.all(usize::MAX).await?;

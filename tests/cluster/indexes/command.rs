@@ -49,7 +49,7 @@ async fn commands_create_query_verify_and_drop_an_index() {
     assert_eq!(
         run(
             &cluster,
-            &["put", "u/bad", r#"{"team": ["t1"], "score": 1}"#]
+            &["put", "u/bad", r#"{"team": ["t2"], "score": 1}"#]
         )
         .0,
         0
@@ -146,7 +146,8 @@ async fn commands_create_query_verify_and_drop_an_index() {
     let (code, output) = run(&cluster, &["index", "verify", "x"]);
     assert_eq!(
         (code, &output[0]["rows"], &output[0]["differences"]),
-        (0, &25.into(), &0.into())
+        (0, &26.into(), &0.into()),
+        "25 entries and a gap"
     );
     let (code, output) = run(
         &cluster,
@@ -205,7 +206,7 @@ async fn commands_create_query_verify_and_drop_an_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn query_results_mention_missing_rows() {
+async fn incomplete_results_are_returned_only_on_request() {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
     let sum = |name: &str| {
@@ -226,19 +227,6 @@ async fn query_results_mention_missing_rows() {
         let row = format!(r#"{{"who": "ada", "amount": {amount}}}"#);
         client.put(key, row).await.expect("written");
     }
-    let now = client.timestamp().await.expect("a timestamp");
-    client
-        .query("spent")
-        .at_least(now)
-        .page()
-        .await
-        .expect("queried");
-    client
-        .query("strict")
-        .at_least(now)
-        .page()
-        .await
-        .expect_err("the index has halted");
     let text = |arguments: &[&str]| {
         let mut command = kvorum();
         command.args(["--endpoints", &cluster.endpoints().join(",")]);
@@ -250,7 +238,17 @@ async fn query_results_mention_missing_rows() {
             text(&output.stderr),
         )
     };
-    let (code, output, warning) = text(&["query", "spent"]);
+    for name in ["spent", "strict"] {
+        let (code, output, error) = text(&["query", name]);
+        assert!(code == Some(2) && output.is_empty(), "{output}");
+        for part in ["row \"2\"", "12.50", "--allow-incomplete"] {
+            assert!(error.contains(part), "{part} in {error}");
+        }
+    }
+    let (code, _, warning) = text(&["query", "spent", "--where", "who = \"bob\""]);
+    assert_eq!((code, &*warning), (Some(0), ""));
+
+    let (code, output, warning) = text(&["query", "spent", "--allow-incomplete"]);
     assert_eq!(code, Some(0));
     assert!(
         output.contains("count=2") && output.contains("89490200001234567890.30000000000000004"),
@@ -268,7 +266,7 @@ async fn query_results_mention_missing_rows() {
             "{part} in the status"
         );
     }
-    let (code, output, warning) = text(&["query", "strict"]);
+    let (code, output, warning) = text(&["query", "strict", "--allow-incomplete"]);
     assert_eq!(code, Some(1), "the result is from an earlier timestamp");
     assert!(output.contains("count=1"), "{output}");
     assert!(
@@ -335,6 +333,22 @@ async fn the_service_and_the_library_return_equal_results() {
         ),
         (1, Some("u/b".into()))
     );
+    for allow_incomplete in [false, true] {
+        let all_groups = QueryRequest {
+            query: Some(IndexQuery {
+                allow_incomplete,
+                ..IndexQuery::default()
+            }),
+            ..query.clone()
+        };
+        match service.query(all_groups).await {
+            Ok(page) => assert!(allow_incomplete && page.get_ref().items.len() == 1),
+            Err(status) => assert!(
+                !allow_incomplete && status.message().contains("u/b"),
+                "{status}"
+            ),
+        }
+    }
     let dead_letters = ListDeadLettersRequest {
         header: None,
         name: "x".into(),

@@ -56,7 +56,8 @@ async fn a_lookup_is_current_even_if_the_index_has_halted() -> Result<()> {
     let (cluster, client) = start().await?;
     let reader = cluster.client().await;
     client.put("u/0", "not JSON").await?;
-    assert!(client.query("mails").page().await?.halted.is_some());
+    let page = client.query("mails").allow_incomplete().page().await?;
+    assert!(page.halted.is_some());
     client.put("u/1", row("Ada")).await?;
     assert_eq!(
         reader.lookup("mails", "ADA").await?.map(|row| row.record),

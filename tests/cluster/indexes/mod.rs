@@ -11,6 +11,7 @@ mod search;
 mod splits;
 mod sqlite;
 mod unique;
+mod unsuitable;
 mod versions;
 
 use std::collections::BTreeMap;

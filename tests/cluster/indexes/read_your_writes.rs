@@ -31,6 +31,7 @@ async fn write_and_query(client: Client, number: u64, rounds: u64) -> Vec<Durati
         let page = client
             .query("by_team")
             .filter(filter)
+            .freshness(Freshness::OwnWrites)
             .page()
             .await
             .expect("queried");
@@ -186,7 +187,37 @@ async fn all_pages_reflect_one_timestamp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_kind_of_query_includes_each_kind_of_own_write() -> kvorum::Result<()> {
+async fn by_default_a_query_includes_the_writes_of_other_clients() -> kvorum::Result<()> {
+    let cluster = Cluster::start(1, 2).await;
+    let writer = cluster.client().await.with_deadline(TIMEOUT);
+    let reader = cluster.client().await.with_deadline(TIMEOUT);
+    let spec = IndexSpec::new("by_team", IndexKind::Value).on("$.team");
+    writer.indexes().ensure(spec).await?;
+
+    // Other writes make the index collect changes before it stores them.
+    let other_writes = async {
+        loop {
+            writer.put("busy", r#"{"team": -1}"#).await?;
+        }
+    };
+    let queries = async {
+        for team in 0..30 {
+            writer
+                .put(format!("user/{team}"), json!({ "team": team }).to_string())
+                .await?;
+            let query = reader.query("by_team").filter(field("team").eq(team));
+            assert_eq!(query.stream().all().await?.len(), 1, "team {team}");
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = other_writes => result,
+        result = queries => result,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_query_includes_each_kind_of_write() -> kvorum::Result<()> {
     let cluster = Cluster::start(1, 4).await;
     let client = cluster.client().await.with_deadline(TIMEOUT);
     let other = cluster.client().await;
@@ -203,13 +234,14 @@ async fn each_kind_of_query_includes_each_kind_of_own_write() -> kvorum::Result<
         wait_ready(&client, kind.name()).await;
     }
     let queries = [
-        client.query("value").with_rows(),
-        client.query("count"),
-        client.query("text").search("x").with_rows(),
-        other
+        other.query("value").with_rows(),
+        other.query("count"),
+        other.query("text").search("x").with_rows(),
+        client
             .query("value")
             .with_rows()
-            .freshness(Freshness::Latest),
+            .freshness(Freshness::OwnWrites),
+        client.query("count").freshness(Freshness::OwnWrites),
     ];
     let check = async |ts: kvorum::client::Timestamp, expected: Option<&str>| {
         for page in futures::future::try_join_all(queries.iter().map(|query| query.page())).await? {

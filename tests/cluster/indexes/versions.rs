@@ -194,10 +194,12 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
     put(&client, "a", r#"{"team": "red"}"#).await;
     let bad = put(&client, "b", r#"{"team": 7}"#).await;
     let after = put(&client, "c", r#"{"team": "red"}"#).await;
-    assert_eq!(keys(&client, "letters", "", after).await, ["a", "c"]);
+    assert_eq!(
+        keys(&client, "letters", "team = \"red\"", after).await,
+        ["a", "c"]
+    );
     let error = client
         .query("halts")
-        .at_least(after)
         .page()
         .await
         .expect_err("the index has halted");
@@ -206,7 +208,13 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
         error.message.contains("halted") && error.message.contains(r#"row "b""#),
         "{error}"
     );
-    let page = client.query("halts").page().await.expect("queried");
+    let incomplete = client.query("halts").allow_incomplete();
+    let with_timestamp = incomplete.clone().at_least(after);
+    with_timestamp
+        .page()
+        .await
+        .expect_err("the index can't reach the timestamp");
+    let page = incomplete.page().await.expect("queried");
     assert!(
         page.watermark < bad && page.items.len() == 1 && page.halted.is_some(),
         "{page:?}"
@@ -233,7 +241,12 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
         "{halted}"
     );
     // Query results report the row that couldn't be indexed.
-    let page = client.query("letters").page().await.expect("queried");
+    let page = client
+        .query("letters")
+        .allow_incomplete()
+        .page()
+        .await
+        .expect("queried");
     let first = page
         .first_dead_letter
         .as_ref()
@@ -269,7 +282,10 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
         .resume("halts", HaltedRow::Skip)
         .await
         .expect("resumed");
-    assert_eq!(keys(&client, "halts", "", after).await, ["a", "c"]);
+    assert_eq!(
+        keys(&client, "halts", "team = \"red\"", after).await,
+        ["a", "c"]
+    );
     for name in ["halts", "letters"] {
         let letters = client
             .indexes()
@@ -281,7 +297,11 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
             (letters.len(), &letters[0].key[..], letters[0].commit_ts),
             (1, &b"b"[..], bad)
         );
-        assert_eq!(check_equal(&client, name).await.1, 2);
+        assert_eq!(
+            check_equal(&client, name).await.1,
+            3,
+            "two entries and a gap"
+        );
     }
     // Replaying the dead letter fails, because the row is unchanged. After the row has been corrected, it is
     // in the index.
@@ -354,7 +374,12 @@ async fn an_index_that_fell_behind_is_rebuilt_automatically() {
         }
     })
     .await;
-    let page = client.query("x").page().await.expect("queried");
+    let page = client
+        .query("x")
+        .allow_incomplete()
+        .page()
+        .await
+        .expect("queried");
     assert!(page.watermark < bad && page.version == 1, "{page:?}");
     client
         .indexes()

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use kvorum::Client;
-use kvorum::client::{Batch, IndexKind, IndexSpec};
+use kvorum::client::{Batch, Freshness, IndexKind, IndexSpec};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -171,6 +171,7 @@ async fn measure_kvorum(
         if client
             .query(INDEX)
             .search(text)
+            .freshness(Freshness::OwnWrites)
             .limit(10)
             .page()
             .await?

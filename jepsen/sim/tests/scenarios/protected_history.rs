@@ -373,7 +373,12 @@ fn an_index_build_outlasts_the_retention_and_a_restart() {
             .await
             .expect("resumed");
         sleep(15 * SECOND).await;
-        let page = client.query("built").page().await.expect("queried");
+        let page = client
+            .query("built")
+            .allow_incomplete()
+            .page()
+            .await
+            .expect("queried");
         assert_eq!((page.version, page.items.len()), (1, 2));
         assert_released(&client).await;
     });

@@ -294,7 +294,7 @@ fn of_index(facts: &IndexFacts) -> Option<FoundProblem> {
     };
     if progress.state == "halted" {
         let cause = if progress.halted_key.is_empty() {
-            "its rows have duplicates"
+            "its rows have duplicates or can't be checked"
         } else {
             "a row can't be indexed"
         };

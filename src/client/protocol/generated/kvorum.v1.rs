@@ -32,7 +32,7 @@ pub struct IndexSpec {
     /// the field as null (`null`, the default).
     #[prost(string, tag = "7")]
     pub missing: ::prost::alloc::string::String,
-    /// What to do with a row that can't be indexed: leave it out and record it as a dead letter (`dead-letter`,
+    /// What to do with a row that can't be indexed: record it as a dead letter and continue (`dead-letter`,
     /// the default), or stop updating the index (`halt`).
     #[prost(string, tag = "8")]
     pub on_error: ::prost::alloc::string::String,
@@ -187,6 +187,10 @@ pub struct IndexQuery {
     /// Excerpts are HTML: the text is escaped, and matches are in `<mark>` elements. 0 means no excerpts.
     #[prost(uint32, tag = "15")]
     pub highlight_words: u32,
+    /// Return results even if a row that can't be indexed could change them, or if the index has halted. Otherwise, such
+    /// a query fails with kind `invalid`, and the message names the row.
+    #[prost(bool, tag = "16")]
+    pub allow_incomplete: bool,
 }
 /// One result of a query.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -223,7 +227,8 @@ pub struct IndexPage {
     /// The version that served the query.
     #[prost(uint32, tag = "6")]
     pub version: u32,
-    /// Why the index is halted. Empty if it is not halted. The watermark of a halted index does not advance.
+    /// Why the index is halted. Empty if it is not halted. The watermark of a halted index does not advance, so only
+    /// queries with `allow_incomplete` succeed.
     #[prost(string, tag = "7")]
     pub halted: ::prost::alloc::string::String,
     /// The number of reads in progress on the node that replied.
@@ -232,8 +237,8 @@ pub struct IndexPage {
     /// Nodes that are currently slow. Clients should prefer other nodes.
     #[prost(uint64, repeated, tag = "9")]
     pub slow_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// The number of dead letters of the index. Their rows could not be indexed, and are missing from the
-    /// results.
+    /// The number of dead letters of the index. Their rows could not be indexed completely. Unless the query has
+    /// `allow_incomplete`, they don't affect this page.
     #[prost(uint64, tag = "10")]
     pub dead_letters: u64,
     /// The first row, in key order, that could not be indexed. Unset if there is none.
@@ -2308,7 +2313,10 @@ pub struct IndexVersionRequest {
     pub id: u64,
     #[prost(uint32, tag = "3")]
     pub version: u32,
-    #[prost(oneof = "index_version_request::What", tags = "4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "index_version_request::What",
+        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub what: ::core::option::Option<index_version_request::What>,
 }
 /// Nested message and enum types in `IndexVersionRequest`.
@@ -2337,6 +2345,9 @@ pub mod index_version_request {
         Dump(super::DumpIndex),
         #[prost(message, tag = "11")]
         Lookup(super::UniqueLookup),
+        /// Waits until the index includes all acknowledged writes.
+        #[prost(bool, tag = "12")]
+        ReachLatest(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

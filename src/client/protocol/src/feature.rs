@@ -43,10 +43,11 @@ pub fn of_write(write: &TxnWrite) -> Option<&'static str> {
 
 /// Whether a request for a feature may wait a long time for an event.
 pub fn is_wait(request: &Request) -> bool {
+    use index_version_request::What::{ReachLatest, ReachTs};
     use saga_request::What::{Poll, Wait};
     match request {
         Request::IndexVersion(request) => {
-            matches!(request.what, Some(index_version_request::What::ReachTs(_)))
+            matches!(request.what, Some(ReachTs(_) | ReachLatest(_)))
         }
         Request::Saga(request) => matches!(request.what, Some(Poll(_) | Wait(_))),
         // The content is opaque here, so assume that it may wait.

@@ -51,7 +51,7 @@ pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
     GET "changes" ["prefix", "after_ts", "wait_ms"] ANY_GRANT changes::poll;
     GET "consumers" ["seconds"] ANY_GRANT consumers::list;
     GET "indexes" ["seconds"] ANY_GRANT indexes::list;
-    GET "query" ["index", "where", "order", "search", "weights", "group_by", "aggregates", "limit", "page"] ANY_GRANT indexes::query;
+    GET "query" ["index", "where", "order", "search", "weights", "group_by", "aggregates", "allow_incomplete", "limit", "page"] ANY_GRANT indexes::query;
     GET "sagas" ["search", "status", "name", "attribute", "limit", "page"] ANY_GRANT sagas::list;
     GET "saga" ["id", "history_from"] ANY_GRANT sagas::get;
     POST "saga" [] ANY_GRANT sagas::control;

@@ -151,7 +151,7 @@ class QueryPage:
     halted: str | None
     """Why the index is no longer updated, if it has halted."""
     dead_letters: int
-    """The number of rows that could not be indexed, and are missing from all results."""
+    """The number of rows that could not be indexed. They affect the page only with `allow_incomplete`."""
     total_hits: int | None
     """The exact number of items on all pages, if the query is a search."""
 

@@ -75,10 +75,7 @@ class CorruptError(Error):
 
 
 class IncompleteResultsWarning(UserWarning):
-    """The index of a query lacks rows that can't be indexed. `Indexes.dead_letters` lists them.
-
-    To fail such queries, call `warnings.simplefilter("error", kvorum.IncompleteResultsWarning)`.
-    """
+    """A query with `allow_incomplete` reads an index that has halted, or that has rows in `Indexes.dead_letters`."""
 
 
 class StepFailure(Exception):

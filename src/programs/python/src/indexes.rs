@@ -78,6 +78,7 @@ pub struct QueryKeywords {
     aggregates: Vec<String>,
     with_rows: bool,
     freshness: String,
+    allow_incomplete: bool,
     /// The index must contain all writes up to this timestamp. 0 for no such requirement.
     at_least: u64,
     page_size: u32,
@@ -107,6 +108,9 @@ impl QueryKeywords {
 
         if self.with_rows {
             query = query.with_rows();
+        }
+        if self.allow_incomplete {
+            query = query.allow_incomplete();
         }
 
         let mut aggregates = Vec::new();

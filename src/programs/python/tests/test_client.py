@@ -81,9 +81,11 @@ def test_lists_in_indexes_and_parameters(client):
     assert (found.key, found.fields) == (b"post/1", {"tags": ["T1", "t2"]})
     assert [item.key for item in client.query("tags", "tags in ? or not tags = ?", [], "T2")] == [b"post/3"]
     ts = client.put_json("post/4", {"tags": "t3"})
-    for tag, count in [("t1", 1), ("t3", 0)]:
-        with pytest.warns(kvorum.IncompleteResultsWarning, match="post/4.*must be a list"):
-            assert len(client.query("tags", "tags = ?", tag, at_least=ts).all()) == count
+    assert len(client.query("tags", "tags = ?", "t1", at_least=ts).all()) == 1
+    with pytest.raises(kvorum.InvalidError, match="post/4.*must be a list"):
+        client.query("tags", "tags = ?", "t3").page()
+    with pytest.warns(kvorum.IncompleteResultsWarning, match="post/4.*must be a list"):
+        assert client.query("tags", "tags = ?", "t3", allow_incomplete=True).all() == []
 
 
 def test_a_duplicate_is_rejected(client):

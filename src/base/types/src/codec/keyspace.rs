@@ -234,6 +234,9 @@ pub const INDEX_EXPIRY: u8 = 0x05;
 pub const INDEX_UNIQUE_STATE: u8 = 0x10;
 /// The kind of the rows that store, for each value of a unique index, the last user key that had it.
 pub const INDEX_OWNER: u8 = 0x11;
+/// The first kind of the rows that describe what an index lacks of a user row. The number of fields in such a row's key
+/// is added to it.
+pub const INDEX_GAP: u8 = 0x20;
 /// The length of the common prefix of all index rows: keyspace, index id, version and row kind.
 pub const INDEX_HEADER_BYTES: usize = INDEX_VERSION_BYTES + 1;
 const INDEX_VERSION_BYTES: usize = 1 + 8 + 4;

@@ -49,9 +49,10 @@ pub struct QueryPage {
     pub version: u32,
     /// The reason why the index has halted, and what to do about it; `None` if it has not halted. With the
     /// error policy `halt`, an index halts at a row that can't be indexed. Its watermark then stops
-    /// advancing.
+    /// advancing, and only queries that [allow incomplete results](IndexQuery::allow_incomplete) succeed.
     pub halted: Option<String>,
-    /// The number of rows that could not be indexed and are missing from the results.
+    /// The number of rows that could not be indexed completely. They don't affect the page, unless the query
+    /// [allows incomplete results](IndexQuery::allow_incomplete).
     pub dead_letters: u64,
     /// The first row, in key order, that could not be indexed.
     pub first_dead_letter: Option<DeadLetter>,
@@ -125,7 +126,7 @@ impl QueryItem {
 
 impl Client {
     /// Creates a query of an index. Execute it with [`IndexQuery::page`] or [`IndexQuery::stream`].
-    /// By default, it includes the client's own writes.
+    /// By default, its results include all acknowledged writes, and are complete.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
@@ -143,7 +144,7 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             request: v1::IndexQuery::default(),
-            freshness: Freshness::OwnWrites,
+            freshness: Freshness::Latest,
             at_least: Timestamp::ZERO,
             validity: Ok(()),
         }
@@ -247,10 +248,16 @@ impl IndexQuery {
         self
     }
 
-    /// Sets the writes for which the query waits. Defaults to [`Freshness::OwnWrites`]. A query doesn't wait for an index
-    /// that has [halted](QueryPage::halted).
+    /// Sets the writes for which the query waits. Defaults to [`Freshness::Latest`].
     pub fn freshness(mut self, freshness: Freshness) -> Self {
         self.freshness = freshness;
+        self
+    }
+
+    /// Returns results even if a row that can't be indexed could change them, or if the index has
+    /// [halted](QueryPage::halted). By default, such a query fails, and the error names the row.
+    pub fn allow_incomplete(mut self) -> Self {
+        self.request.allow_incomplete = true;
         self
     }
 
@@ -285,7 +292,8 @@ impl IndexQuery {
     ///
     /// # Errors
     ///
-    /// - `Invalid` if the index doesn't exist or can't serve the query.
+    /// - `Invalid` if the index doesn't exist or can't serve the query, or if the page could be
+    ///   [incomplete](Self::allow_incomplete).
     /// - `Unavailable` if the index is still being built, or doesn't include the [awaited writes](Self::freshness)
     ///   before the client's deadline.
     /// - `TooOld` if the data at the timestamp of a page token has been garbage-collected.
@@ -341,9 +349,8 @@ impl IndexQuery {
     /// Returns the results of all pages, which are read at the same timestamp. [`limit`](Self::limit) sets only the
     /// size of the pages.
     ///
-    /// The stream yields the errors of [`page`](Self::page). It also yields `Invalid` if the index has
-    /// [halted](QueryPage::halted), because the results could be arbitrarily old. If the index has
-    /// [dead letters](QueryPage::dead_letters), the stream logs a warning with `tracing`.
+    /// The stream yields the errors of [`page`](Self::page). If the query [allows](Self::allow_incomplete)
+    /// incomplete results, and the index has halted or has dead letters, the stream logs a warning with `tracing`.
     pub fn stream(&self) -> Listing<QueryItem> {
         self.stream_with(|warning, items| {
             if let Some(warning) = warning {
@@ -361,21 +368,10 @@ impl IndexQuery {
     ) -> Listing<T> {
         Listing::paged(self.clone(), move |query| async move {
             let page = query.page().await?;
-            if let Some(halted) = page.halted {
-                return Err(Error::invalid(format!("index {}: {halted}", query.name)));
-            }
             // Warn only once, on the first page.
             let mut warning = None;
-            if query.request.page_token.is_empty()
-                && let Some(first) = page.first_dead_letter
-            {
-                let name = &query.name;
-                let key = kvorum_types::quoted_key(&first.key);
-                warning = Some(format!(
-                    "index {name} lacks rows that can't be indexed ({} in total), such as {key}: {}. To list them, run \
-                     `kvorum index dead-letters {name}`",
-                    page.dead_letters, first.reason
-                ));
+            if query.request.allow_incomplete && query.request.page_token.is_empty() {
+                warning = incompleteness(&query.name, &page);
             }
 
             let items = convert(warning, page.items);
@@ -385,6 +381,21 @@ impl IndexQuery {
             Ok((items, next_query))
         })
     }
+}
+
+/// Describes why the results of an index may be incomplete.
+fn incompleteness(name: &str, page: &QueryPage) -> Option<String> {
+    if let Some(halted) = &page.halted {
+        return Some(format!("index {name}: {halted}"));
+    }
+    let first = page.first_dead_letter.as_ref()?;
+    Some(format!(
+        "index {name} lacks rows that can't be indexed ({} in total), such as {}: {}. To list them, run \
+         `kvorum index dead-letters {name}`",
+        page.dead_letters,
+        kvorum_types::quoted_key(&first.key),
+        first.reason
+    ))
 }
 
 fn item(item: v1::IndexItem) -> Result<QueryItem> {

@@ -19,6 +19,7 @@ const TRUE: u8 = 0x21;
 // Numbers have the tags `number::TAGS`.
 const STRING: u8 = 0x40;
 const LIST: u8 = 0x50;
+const UNSUITABLE: u8 = 0x60;
 const LIST_END: u8 = 0x01;
 
 /// Messages show at most this many characters of a value.
@@ -38,9 +39,28 @@ pub enum Datum {
     String(String),
     /// The elements of a [list field](super::Field::is_list), in the order of the row. They are not lists themselves.
     List(Vec<Datum>),
+    /// A value that its field doesn't allow, as JSON text. It passes no test of a filter. The text is empty if the value
+    /// is [unknown](Self::UNKNOWN).
+    Unsuitable(String),
 }
 
 impl Datum {
+    /// A value that can't be read, or that is too large to store.
+    pub const UNKNOWN: Self = Self::Unsuitable(String::new());
+
+    /// Returns the text of an [`Unsuitable`](Self::Unsuitable) value.
+    pub fn unsuitable_json(&self) -> Option<&str> {
+        match self {
+            Self::Unsuitable(json) => Some(json),
+            _ => None,
+        }
+    }
+
+    /// Whether the value, or one of its elements, is [unknown](Self::UNKNOWN).
+    pub fn has_unknown_part(&self) -> bool {
+        self.elements().contains(&Self::UNKNOWN)
+    }
+
     /// Returns the elements of a list, or else the value itself. An empty list counts as null.
     pub fn elements(&self) -> &[Self] {
         match self {
@@ -75,7 +95,7 @@ impl Datum {
         })
     }
 
-    /// Returns the value as JSON, with all digits of a number.
+    /// Returns the value as JSON, with all digits of a number. An unknown value becomes null.
     pub fn to_json(&self) -> JsonValue {
         match self {
             Self::Null => JsonValue::Null,
@@ -83,13 +103,14 @@ impl Datum {
             Self::Number(number) => JsonValue::number(number),
             Self::String(text) => text.into(),
             Self::List(elements) => JsonValue::Array(elements.iter().map(Self::to_json).collect()),
+            Self::Unsuitable(json) => json.parse().unwrap_or_default(),
         }
     }
 
-    /// Returns the value's type; `None` for null, which belongs to every type, and for a list.
+    /// Returns the value's type; `None` for null, which belongs to every type, for a list, and for an unsuitable value.
     pub fn datum_type(&self) -> Option<DatumType> {
         match self {
-            Self::Null | Self::List(_) => None,
+            Self::Null | Self::List(_) | Self::Unsuitable(_) => None,
             Self::Bool(_) => Some(DatumType::Bool),
             Self::Number(_) => Some(DatumType::Number),
             Self::String(_) => Some(DatumType::String),
@@ -101,6 +122,7 @@ impl Datum {
         match self {
             Self::Null => "null".into(),
             Self::List(elements) => format!("a list of {} elements", elements.len()),
+            Self::Unsuitable(_) => "an unsuitable value".into(),
             Self::Bool(value) => format!("the bool {value}"),
             Self::Number(number) => describe_number(&number.to_string()),
             Self::String(text) if text.chars().count() <= SHOWN_CHARS => {
@@ -135,6 +157,10 @@ impl Datum {
                     element.encode(SortOrder::Asc, buffer);
                 }
                 buffer.put_u8(LIST_END);
+            }
+            Self::Unsuitable(json) => {
+                buffer.put_u8(UNSUITABLE);
+                ordered::put_bytes(buffer, json.as_bytes());
             }
         }
         invert_if_desc(order, &mut buffer[start..]);
@@ -177,9 +203,8 @@ impl Datum {
             NULL => Self::Null,
             FALSE => Self::Bool(false),
             TRUE => Self::Bool(true),
-            STRING => {
-                Self::String(String::from_utf8(ordered::take_bytes(&mut rest)?.to_vec()).ok()?)
-            }
+            STRING => Self::String(take_text(&mut rest)?),
+            UNSUITABLE => Self::Unsuitable(take_text(&mut rest)?),
             _ => return None,
         };
         *input = rest;
@@ -211,6 +236,10 @@ pub fn describe_number(text: &str) -> String {
 /// Folds each character on its own, so that prefixes remain prefixes. The result is part of stored keys.
 pub(super) fn fold_case(text: &str) -> String {
     unicase::UniCase::new(text).to_folded_case()
+}
+
+fn take_text(input: &mut &[u8]) -> Option<String> {
+    String::from_utf8(ordered::take_bytes(input)?.to_vec()).ok()
 }
 
 fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {

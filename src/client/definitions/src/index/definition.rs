@@ -69,15 +69,14 @@ kvorum_types::named_enum! {
 }
 
 kvorum_types::named_enum! {
-    /// What to do with a row that can't be indexed. With every policy, the row is left out of the index.
+    /// What to do with a row that can't be indexed. With every policy, the queries that the row could change fail.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
     pub enum RowErrorPolicy {
         /// The index stops before the transaction that wrote the row. It receives no further updates until it is
         /// resumed or rebuilt.
         Halt = "halt",
-        /// The index continues without the row and records it as a dead letter. Query results contain the number
-        /// of dead letters.
+        /// The index continues with the suitable parts of the row, and records the row as a dead letter.
         #[default]
         DeadLetter = "dead-letter",
     }

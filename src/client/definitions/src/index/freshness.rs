@@ -6,7 +6,7 @@ kvorum_types::named_enum! {
     pub enum Freshness {
         /// The acknowledged writes of this client and its clones.
         OwnWrites = "own-writes",
-        /// The acknowledged writes of all clients.
+        /// The acknowledged writes of all clients. This is the default.
         Latest = "latest",
         /// None: the query reads the index as it is, even if a shard with indexed rows is unavailable.
         Stale = "stale",

@@ -12,7 +12,7 @@ pub const MAX_INDEX_PATH_BYTES: usize = 256;
 /// Rows with a longer key cannot be indexed. The start of a scan can be one byte longer: to continue after a
 /// row, a scan starts at the row's key plus a zero byte.
 pub const MAX_INDEX_KEY_BYTES: usize = MAX_KEY_BYTES;
-/// The maximum size of a row's covering fields in bytes. Rows with larger covering fields cannot be indexed.
+/// The maximum size of a row's covering fields in bytes. Queries read larger covering fields from the row.
 pub const MAX_INDEX_COVERING_BYTES: usize = 64 * 1024;
 /// The maximum size of the value in a lookup in a unique index, as JSON.
 pub const MAX_LOOKUP_VALUE_BYTES: usize = 64 * 1024;
@@ -26,6 +26,8 @@ pub const MAX_FILTER_BYTES: usize = 256 * 1024;
 pub const MAX_FILTER_VALUES: usize = 2_000;
 /// The maximum number of index rows that a query reads for one group.
 pub const MAX_QUERY_GROUP_ROWS: usize = 1_000_000;
+/// The maximum number of dead letters that one page of a query examines.
+pub const MAX_QUERY_DEAD_LETTERS: usize = 100_000;
 /// The maximum length of a search, an order, a field list or the filter of a partial index, in bytes of text.
 pub const MAX_QUERY_BYTES: usize = 2 * 1024;
 /// The maximum number of conditions in a query.

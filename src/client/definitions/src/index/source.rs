@@ -43,7 +43,7 @@ pub struct FieldPath {
     compiled: JsonPath,
     is_list: bool,
     /// The prefixes of the path at which it expects a list, because a wildcard or a slice follows. For example, `$.tags`
-    /// in `$.tags[*]`. [`misplaced_scalar`](Self::misplaced_scalar) uses them to find values of the wrong shape.
+    /// in `$.tags[*]`. [`misplaced_scalars`](Self::misplaced_scalars) uses them to find values of the wrong shape.
     containers: Vec<JsonPath>,
     /// The prefixes of the path at which it expects an object, because a name follows. For example, `$.address` in
     /// `$.address.city`. [`lacks_wildcard_for`](Self::lacks_wildcard_for) uses them in the same way.
@@ -132,16 +132,16 @@ impl FieldPath {
         self.is_list
     }
 
-    /// Returns a string, number or boolean in `value` where the path expects a list. The path selects nothing in it.
-    pub fn misplaced_scalar<'v>(
+    /// Returns the strings, numbers and booleans in `value` where the path expects a list. It selects nothing in them.
+    pub fn misplaced_scalars<'v>(
         &self,
         value: &'v serde_json::Value,
-    ) -> Option<&'v serde_json::Value> {
-        let mut parts = self
-            .containers
+    ) -> Vec<&'v serde_json::Value> {
+        self.containers
             .iter()
-            .flat_map(|container| container.query(value).all());
-        parts.find(|part| part.is_string() || part.is_number() || part.is_boolean())
+            .flat_map(|container| container.query(value).all())
+            .filter(|part| part.is_string() || part.is_number() || part.is_boolean())
+            .collect()
     }
 
     /// Whether `value` has a list of objects where the path expects one object. The path selects nothing in it.

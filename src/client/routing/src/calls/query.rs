@@ -4,8 +4,8 @@
 //! up to which it includes all writes. A query has up to three steps:
 //!
 //! 1. Wait until the watermark has reached the writes that the caller wants to see, and read a page. An index that has
-//!    *halted* makes no progress, so its page is accepted without these writes, unless the caller has required them
-//!    with `at_least`.
+//!    *halted* makes no progress. If the caller allows incomplete results, its page is accepted without these writes,
+//!    unless the caller has required them with `at_least`.
 //! 2. If the caller wants the rows, read them at the page's watermark.
 //! 3. An expired row stays in the index until its deletion has been applied. If the index has such a row, repeat the
 //!    query until the row is gone.
@@ -39,6 +39,15 @@ pub struct ActiveIndex {
     stored_watermark: Timestamp,
 }
 
+/// The writes for which a query waits.
+#[derive(Clone, Copy)]
+enum AwaitedWrites {
+    /// Those up to a timestamp. None if it is zero.
+    UpTo(Timestamp),
+    /// All acknowledged writes. The index's leader takes the timestamp for them, which saves the client a request.
+    Latest,
+}
+
 impl Connection {
     /// Returns a page of results that include all writes up to `at_least`, and those that `freshness` selects. Ignores
     /// the request's `watermark`: it is valid only if it comes from the projector, and the caller could have set any value.
@@ -70,7 +79,7 @@ impl Connection {
         };
 
         let until = self.deadline.until()?;
-        let wanted = at_least.max(self.last_awaited_write(effective).await?);
+        let wanted = self.awaited_writes(effective, at_least).await?;
         let page = self.query_page(name, request, wanted, at_least).await?;
 
         // A page at a fixed timestamp never changes, so it can't wait for expired rows to be deleted.
@@ -83,18 +92,28 @@ impl Connection {
         }
 
         // The index has rows with an expiry, and some of them may have expired.
-        let expired_by = self.expiry_cutoff(name, effective, at_least).await?;
+        let expired_by = match wanted {
+            AwaitedWrites::Latest => Timestamp(page.watermark),
+            AwaitedWrites::UpTo(_) => self.expiry_cutoff(name, effective, at_least).await?,
+        };
         let limited = self.with_deadline_at(until.into_std());
         Box::pin(limited.wait_for_expiries(name, request, page, expired_by, at_least)).await
     }
 
-    /// Returns the timestamp of the last write that a query with this freshness waits for. Zero if it waits for none.
-    async fn last_awaited_write(&self, freshness: Freshness) -> Result<Timestamp> {
-        match freshness {
-            Freshness::Stale => Ok(Timestamp::ZERO),
-            Freshness::OwnWrites => Ok(self.shared.observed.last_write()),
-            Freshness::Latest => self.timestamp().await,
-        }
+    /// Returns the writes that a query with this freshness waits for, including those up to `at_least`.
+    async fn awaited_writes(
+        &self,
+        freshness: Freshness,
+        at_least: Timestamp,
+    ) -> Result<AwaitedWrites> {
+        let last_write = match freshness {
+            Freshness::Stale => Timestamp::ZERO,
+            Freshness::OwnWrites => self.shared.observed.last_write(),
+            Freshness::Latest if at_least == Timestamp::ZERO => return Ok(AwaitedWrites::Latest),
+            // `at_least` can be in the future.
+            Freshness::Latest => self.timestamp().await?,
+        };
+        Ok(AwaitedWrites::UpTo(last_write.max(at_least)))
     }
 
     /// Returns the timestamp up to which expired rows must be gone from a result. Normally, that is now. A stale query
@@ -132,18 +151,19 @@ impl Connection {
                 )));
             }
             sleep(EXPIRY_POLL_INTERVAL).await;
-            let now = self.timestamp().await?;
-            page = self.query_page(name, request, now, at_least).await?;
+            page = self
+                .query_page(name, request, AwaitedWrites::Latest, at_least)
+                .await?;
         }
         Ok(page)
     }
 
-    /// Returns a page with the writes up to `wanted`, or up to `at_least` if the index has halted.
+    /// Returns a page with the `wanted` writes, or those up to `at_least` if the index has halted.
     async fn query_page(
         &self,
         name: &str,
         request: &v1::IndexQuery,
-        wanted: Timestamp,
+        wanted: AwaitedWrites,
         at_least: Timestamp,
     ) -> Result<v1::IndexPage> {
         self.with_active_index(name, |index| async move {
@@ -152,14 +172,15 @@ impl Connection {
                 .await
             {
                 Ok(request) => self.query_version(index.id, request).await?,
-                // The wait fails with `Invalid` if the index has halted. Read a page anyway. If the page confirms the halt,
-                // it only has to include `at_least`. Otherwise, it must include `wanted`, as usual.
+                // The wait fails with `Invalid` if the index has halted. Read a page anyway, which fails with the
+                // details unless the caller allows incomplete results. If the page confirms the halt, it only has to
+                // include `at_least`. Otherwise, it must include `wanted`, as usual.
                 Err(error) if error.kind == ErrorKind::Invalid => {
                     let page = self.query_version(index.id, request.clone()).await?;
-                    let needed = if page.halted.is_empty() {
-                        wanted
-                    } else {
-                        at_least
+                    let needed = match wanted {
+                        _ if !page.halted.is_empty() => at_least,
+                        AwaitedWrites::UpTo(ts) => ts,
+                        AwaitedWrites::Latest => return Err(error),
                     };
                     if page.watermark < needed.0 {
                         return Err(error);
@@ -247,28 +268,28 @@ impl Connection {
         Ok(active)
     }
 
-    /// Waits until an index has reached `ts`. Returns a request whose result has at least this watermark.
+    /// Waits until an index has the `wanted` writes. Returns a request whose result includes them.
     ///
     /// There are two watermarks. The *stored* one is written with the index, and an ordinary read reports it. The
     /// projector may know a higher one, because it has seen that the later writes didn't change the index. If only that
-    /// one has reached `ts`, the returned request carries it, with the timestamp at which to read the index.
+    /// one is high enough, the returned request carries it, with the timestamp at which to read the index.
     async fn wait_for_index(
         &self,
         name: &str,
         index: &ActiveIndex,
         mut request: v1::IndexQuery,
-        ts: Timestamp,
+        wanted: AwaitedWrites,
     ) -> Result<v1::IndexQuery> {
-        if ts > Timestamp::ZERO {
-            // A stale read could see the index as it was before it reached `ts`.
+        if !matches!(wanted, AwaitedWrites::UpTo(Timestamp::ZERO)) {
+            // A stale read could see the index as it was before it had these writes.
             request.max_staleness_ms = None;
         }
-        if ts <= index.stored_watermark {
-            return Ok(request);
-        }
-        let reply = self
-            .index_version_request(index.id, RequestKind::ReachTs(ts.0))
-            .await?;
+        let reach = match wanted {
+            AwaitedWrites::UpTo(ts) if ts <= index.stored_watermark => return Ok(request),
+            AwaitedWrites::UpTo(ts) => RequestKind::ReachTs(ts.0),
+            AwaitedWrites::Latest => RequestKind::ReachLatest(true),
+        };
+        let reply = self.index_version_request(index.id, reach).await?;
         let reached = expect_reply!(reply, ReplyKind::Reached)?;
         // Remember the stored watermark, so that later queries don't have to ask again.
         let stored = Timestamp(reached.stored_watermark);
@@ -277,7 +298,7 @@ impl Connection {
         {
             cached.stored_watermark = cached.stored_watermark.max(stored);
         }
-        if stored < ts {
+        if !matches!(wanted, AwaitedWrites::UpTo(ts) if ts <= stored) {
             request.read_ts = reached.read_ts;
             request.watermark = reached.watermark;
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::IndexVersionId;
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec::{self, Replaces, keyspace};
 use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// The state of an index.
@@ -56,9 +56,56 @@ pub struct IndexCheckpoint {
     pub skip_keys: Vec<Bytes>,
     /// The first expiry among the user rows whose deletions the index has not received.
     pub first_expiry: Option<Timestamp>,
+    /// The user key from which the dead letters are *bare*: the index has neither a part of their rows nor their gaps.
+    /// Format version 1 has only such letters. They must be retried before the index processes further changes.
+    pub bare_letters_from: Option<Bytes>,
 }
 
-kvorum_types::stored!(DeadLetter, IndexCheckpoint);
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct IndexCheckpointV1 {
+    cursor: Bytes,
+    watermark: Timestamp,
+    state: IndexState,
+    scanned_rows: u64,
+    changed_rows: u64,
+    dead_letters: u64,
+    skip_keys: Vec<Bytes>,
+    first_expiry: Option<Timestamp>,
+}
+
+kvorum_types::stored!(DeadLetter, IndexCheckpoint from IndexCheckpointV1, IndexCheckpointV1);
+
+impl From<IndexCheckpointV1> for IndexCheckpoint {
+    fn from(old: IndexCheckpointV1) -> Self {
+        Self {
+            cursor: old.cursor,
+            watermark: old.watermark,
+            state: old.state,
+            scanned_rows: old.scanned_rows,
+            changed_rows: old.changed_rows,
+            dead_letters: old.dead_letters,
+            skip_keys: old.skip_keys,
+            first_expiry: old.first_expiry,
+            bare_letters_from: (old.dead_letters > 0).then(Bytes::new),
+        }
+    }
+}
+
+impl Replaces<IndexCheckpointV1> for IndexCheckpoint {
+    fn to_previous(&self) -> Option<IndexCheckpointV1> {
+        let old = IndexCheckpointV1 {
+            cursor: self.cursor.clone(),
+            watermark: self.watermark,
+            state: self.state.clone(),
+            scanned_rows: self.scanned_rows,
+            changed_rows: self.changed_rows,
+            dead_letters: self.dead_letters,
+            skip_keys: self.skip_keys.clone(),
+            first_expiry: self.first_expiry,
+        };
+        (Self::from(old.clone()) == *self).then_some(old)
+    }
+}
 
 impl IndexCheckpoint {
     /// Decodes a stored checkpoint.
@@ -80,8 +127,8 @@ impl IndexCheckpoint {
         matches!(self.state, IndexState::Halted { .. })
     }
 
-    /// Resumes an index that has halted. With `skip_row`, the row at which it halted is left out of the index
-    /// and recorded as a dead letter. Returns whether the index had halted.
+    /// Resumes an index that has halted. With `skip_row`, the row at which it halted is recorded as a
+    /// dead letter. Returns whether the index had halted.
     pub fn resume(&mut self, skip_row: bool) -> bool {
         let IndexState::Halted { key, .. } = &self.state else {
             return false;

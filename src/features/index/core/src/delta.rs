@@ -20,17 +20,17 @@ use foldhash::fast::RandomState;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use super::extract::{self, RowContribution, RowError};
+use super::extract::{self, RowContribution};
 use super::layout::GroupValue;
 use super::text::TextChanges;
-use super::{FixedDecimal, IndexDefinition, IndexKind, RowErrorPolicy};
+use super::{FixedDecimal, IndexDefinition, IndexKind, RowError, RowErrorPolicy};
 use kvorum_types::{Error, Result};
 
 /// The change of an index that results from one changed user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Delta {
     pub(super) change: ContributionChange,
-    /// The error if the row's new value can't be indexed.
+    /// The error if the row's new value can't be indexed completely.
     pub rejected: Option<RowError>,
     /// Whether the row's previous value could not be indexed. Always false if the batch already contains the row.
     pub rejected_before: bool,
@@ -155,35 +155,35 @@ impl CombinedDeltas {
     ) -> Result<Delta, RowError> {
         let contribution = |value: Option<&[u8]>| match value {
             Some(value) => extract::contribution(definition, key, value),
-            None => Ok(RowContribution::Nothing),
+            None => (RowContribution::Nothing, None),
         };
         let mut delta = Delta::default();
-        match contribution(after) {
-            Ok(after) => delta.change.after = after,
-            Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error),
-            Err(error) => delta.rejected = Some(error),
-        }
+        (delta.change.after, delta.rejected) = match contribution(after) {
+            (_, Some(error)) if definition.spec().on_error == RowErrorPolicy::Halt => {
+                return Err(error);
+            }
+            extracted => extracted,
+        };
 
         // If the batch already contains the row, `add` replaces the delta's `before` with the row's first state in the
         // batch. So there is no need to compute it.
         if self.rows.contains_key(key) {
             return Ok(delta);
         }
-        match contribution(before) {
+        let (before, error) = contribution(before);
+        delta.rejected_before = error.is_some();
+        match before {
             // The change doesn't affect the index, so the delta is empty.
-            Ok(before) if before == delta.change.after => {
-                delta.change = ContributionChange::default()
-            }
+            before if before == delta.change.after => delta.change = ContributionChange::default(),
             // The value of an entry has copies of the covering fields, which can be large. Deleting or overwriting the
             // old entry needs only its key, so drop the value.
-            Ok(RowContribution::Entry { key, .. }) if !definition.spec().covering.is_empty() => {
+            RowContribution::Entry { key, .. } if !definition.spec().covering.is_empty() => {
                 delta.change.before = RowContribution::Entry {
                     key,
                     value: Bytes::new(),
                 };
             }
-            Ok(before) => delta.change.before = before,
-            Err(_) => delta.rejected_before = true,
+            before => delta.change.before = before,
         }
         Ok(delta)
     }
@@ -245,15 +245,18 @@ impl CombinedDeltas {
         definition: &'b IndexDefinition,
         halvings: u32,
     ) -> Option<TextChanges<'b>> {
-        if definition.spec().kind != IndexKind::Text || self.rows.is_empty() {
+        if definition.spec().kind != IndexKind::Text {
             return None;
         }
         let rows = self.rows.iter().sorted_unstable_by_key(|(key, _)| *key);
-        let removed = rows
+        let removed: Vec<_> = rows
             .clone()
             .filter_map(|(_, row)| row.before.document())
             .collect();
-        let added = rows.filter_map(|(_, row)| row.after.document()).collect();
+        let added: Vec<_> = rows.filter_map(|(_, row)| row.after.document()).collect();
+        if removed.is_empty() && added.is_empty() {
+            return None;
+        }
         Some(TextChanges {
             definition,
             removed,
@@ -262,7 +265,8 @@ impl CombinedDeltas {
         })
     }
 
-    /// Returns the changed entries in the order of their internal keys. `None` deletes the entry.
+    /// Returns the changed entries and gaps in the order of their internal keys. `None` deletes the row. The entries of a
+    /// `text` index are written with its segments instead.
     pub fn into_entries(self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut entries = Vec::new();
         for ContributionChange { before, after } in self.rows.into_values() {
@@ -320,7 +324,7 @@ fn count_in_groups<'r>(
     Ok(())
 }
 
-/// Returns the writes for a row with a list, without the entries that stay the same.
+/// Returns the writes for a row with several parts, without the entries that stay the same.
 fn changed_entries(
     before: &RowContribution,
     after: &RowContribution,
@@ -359,11 +363,10 @@ pub fn from_scan<'r>(
     };
     for (user_key, value) in rows {
         let row = match extract::contribution(definition, user_key, value) {
-            Ok(row) => row,
-            Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => {
+            (_, Some(error)) if definition.spec().on_error == RowErrorPolicy::Halt => {
                 return Err(error.into());
             }
-            Err(_) => continue,
+            (row, _) => row,
         };
         for part in row.parts() {
             match part {

@@ -8,55 +8,32 @@
 //!
 //! The *measure* is the field whose sum, minimum or maximum the index provides. *Covering* fields are stored with an entry
 //! or a document, so that queries needn't read the user row.
+//!
+//! An unsuitable value costs as little of the row as possible:
+//!
+//! | The value is | The index contains | The row has an error, and a [gap](super::gap) |
+//! | --- | --- | --- |
+//! | a covering field | the whole row | no |
+//! | an element of the list in the key, or a part of a text | the other elements | yes |
+//! | another field of the key, or the measure | nothing | yes |
 
 use bytes::Bytes;
-use derive_more::Display;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use super::fixed_decimal::SUMMAND;
-use super::layout;
-use super::lists;
-use super::lookup::RowFields;
-use super::text::{Analyser, MAX_TEXT_BYTES, TextDocument};
-use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
+use super::gap::{Gap, gap_fields};
+use super::row::{RowError, UserRow, longest};
+use super::text::{Analyser, GapWords, MAX_TEXT_BYTES, TextDocument, add_texts};
+use super::{
+    Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy, layout, lists,
+    unsuitable,
+};
 use kvorum_definitions::index::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
-use kvorum_types::Error;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, INDEX_HEADER_BYTES};
 
-/// The reason why a row can't be indexed.
-#[derive(Clone, PartialEq, Eq, Debug, Display, Serialize, Deserialize)]
-#[display("the row {} can't be indexed: {}", kvorum_types::quoted_key(key), self.reason())]
-pub struct RowError {
-    /// The row's user key.
-    pub key: Bytes,
-    /// The name of the field that can't be indexed.
-    pub field: String,
-    /// A description of the field's value, such as `the string "12.50"`.
-    pub found: String,
-    /// A description of the values that are allowed, such as `a number`.
-    pub expected: String,
-}
-
-impl RowError {
-    /// Returns the error message without the row's key. Dead letters contain this text.
-    pub fn reason(&self) -> String {
-        format!(
-            "the field {} is {}, but must be {}",
-            self.field, self.found, self.expected
-        )
-    }
-}
-
-impl std::error::Error for RowError {}
-
-impl From<RowError> for Error {
-    fn from(error: RowError) -> Self {
-        Error::invalid(format!(
-            "{error}; correct the row, or set the index's `on_error` to `dead-letter`"
-        ))
-    }
-}
+/// A row with more keys that are too long is left out entirely. This limits the work for a large field next to a list.
+pub(super) const MAX_LONG_KEYS: usize = 16;
 
 /// What an index stores for one user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -73,11 +50,18 @@ pub(super) enum RowContribution {
         key: Bytes,
         summand: Option<FixedDecimal>,
     },
-    /// The entries or groups for the elements of a list.
+    /// The entries or groups for the elements of a list, or a part of a row with its gap. There are at least two.
     Several(Vec<RowContribution>),
 }
 
 impl RowContribution {
+    fn of(mut parts: Vec<Self>) -> Self {
+        if parts.len() > 1 {
+            return Self::Several(parts);
+        }
+        parts.pop().unwrap_or_default()
+    }
+
     pub(super) fn parts(&self) -> &[Self] {
         if let Self::Several(parts) = self {
             parts
@@ -94,347 +78,351 @@ impl RowContribution {
     }
 
     pub(super) fn document(&self) -> Option<&TextDocument> {
-        if let Self::Document(document) = self {
-            Some(document)
-        } else {
-            None
-        }
+        self.parts().iter().find_map(|part| match part {
+            Self::Document(document) => Some(&**document),
+            _ => None,
+        })
     }
 }
 
-struct UserRow<'r> {
-    definition: &'r IndexDefinition,
-    key: &'r [u8],
-    fields: RowFields<'r>,
-}
-
-/// Returns what the index stores for a user row.
-///
-/// Fields are extracted in the order of the definition. Extraction stops at the first field that can't be
-/// indexed. It also stops if a field is missing and the index leaves out such rows.
-///
-/// # Errors
-///
-/// Returns a [`RowError`] for the first field that can't be indexed.
+/// Returns what the index stores for a user row, and the first error if that is not the whole row.
 pub(super) fn contribution(
     definition: &IndexDefinition,
     key: &[u8],
     value: &[u8],
-) -> Result<RowContribution, RowError> {
-    let spec = definition.spec();
-    let Some(key_suffix) = spec.strip_prefix(key) else {
-        return Ok(RowContribution::Nothing);
+) -> (RowContribution, Option<RowError>) {
+    let left_out = (RowContribution::Nothing, None);
+    let Some(row) = UserRow::new(definition, key, value) else {
+        return left_out;
     };
-    let row = UserRow {
-        definition,
-        key,
-        fields: RowFields::new(key_suffix, value),
+    // Each row that a unique index would reject as a write must have a dead letter.
+    let selection = match definition.spec().kind {
+        IndexKind::Unique => row.is_strictly_selected(),
+        _ => row.is_selected(),
     };
-    if !row.is_selected()? {
-        return Ok(RowContribution::Nothing);
-    }
-    if spec.kind == IndexKind::Text {
-        return row.document();
+    if selection == Ok(false) {
+        return left_out;
     }
 
-    let mut fields = Vec::with_capacity(spec.on.len() + 1);
-    for field in &spec.on {
-        match row.extract(field)? {
-            None if spec.missing == MissingFieldPolicy::Skip => {
-                return Ok(RowContribution::Nothing);
+    let mut extraction = Extraction {
+        row,
+        is_listable: selection.is_ok(),
+        error: selection.err(),
+        long_elements: Vec::new(),
+        words: GapWords::default(),
+    };
+    let listed = match definition.spec().kind {
+        IndexKind::Text => Some(extraction.document()),
+        _ => extraction.entries_or_groups(),
+    };
+    listed.map_or(left_out, |listed| extraction.finish(listed))
+}
+
+/// Returns the strings in each field of a `text` index.
+pub(super) fn texts(definition: &IndexDefinition, key: &[u8], value: &[u8]) -> Vec<Vec<String>> {
+    let Some(row) = UserRow::new(definition, key, value) else {
+        return Vec::new();
+    };
+    let on = &definition.spec().on;
+    on.iter().map(|field| strings(&row.stored(field))).collect()
+}
+
+/// Returns the elements of a field that are strings.
+fn strings(datum: &Datum) -> Vec<String> {
+    let string = |element: &Datum| match element {
+        Datum::String(text) => Some(text.clone()),
+        _ => None,
+    };
+    datum.elements().iter().filter_map(string).collect()
+}
+
+/// The state of computing the contribution of one row.
+struct Extraction<'r> {
+    row: UserRow<'r>,
+    /// Whether the index can contain any part of the row.
+    is_listable: bool,
+    /// The first reason why the index lacks a part of the row.
+    error: Option<RowError>,
+    /// The comparable elements of the list whose keys are too long.
+    long_elements: Vec<Datum>,
+    words: GapWords,
+}
+
+impl Extraction<'_> {
+    /// Adds the row's gap to its listed parts, if it has an error.
+    fn finish(self, listed: RowContribution) -> (RowContribution, Option<RowError>) {
+        let Some(error) = &self.error else {
+            return (listed, None);
+        };
+        let definition = self.row.definition;
+        let is_listed = listed != RowContribution::Nothing;
+        let gap = Gap {
+            reason: error.reason(),
+            is_listed,
+            fields: gap_fields(definition)
+                .map(|field| self.stored(field))
+                .collect(),
+            words: self.words,
+        };
+        let mut parts = match listed {
+            RowContribution::Nothing => Vec::new(),
+            RowContribution::Several(parts) => parts,
+            single => vec![single],
+        };
+        parts.push(gap.into_row(definition, self.row.key));
+        (RowContribution::of(parts), self.error)
+    }
+
+    fn record(&mut self, error: RowError) {
+        self.error.get_or_insert(error);
+    }
+
+    /// Records an error that keeps the whole row out of the index.
+    fn reject(&mut self, error: RowError) {
+        self.is_listable = false;
+        self.record(error);
+    }
+
+    /// Reads a field that the index is on. Of a list, the suitable elements remain listable.
+    fn indexed(&mut self, field: &Field) -> Option<Datum> {
+        let (datum, error) = self.row.read(field);
+        match error {
+            Some(error) if field.is_list() => self.record(error),
+            Some(error) => self.reject(error),
+            None => {}
+        }
+        datum
+    }
+
+    /// Returns the value of a field as it is stored. The elements of the key's list that have no entry are unsuitable.
+    fn stored(&self, field: &Field) -> Datum {
+        let mut datum = self.row.stored(field);
+        let is_key_list = || {
+            let list = self.row.definition.list_column();
+            list.is_some_and(|(_, list)| list.name == field.name)
+        };
+        if !self.long_elements.is_empty() && is_key_list() {
+            let is_long = |element: &Datum| self.long_elements.contains(&field.comparable(element));
+            unsuitable::mark(&mut datum, &is_long);
+        }
+        datum
+    }
+
+    /// Returns `None` if the index leaves out the row because it lacks a field.
+    fn entries_or_groups(&mut self) -> Option<RowContribution> {
+        let spec = self.row.definition.spec();
+        let mut fields = Vec::with_capacity(spec.on.len() + 1);
+        for field in &spec.on {
+            match self.indexed(field) {
+                None if spec.missing == MissingFieldPolicy::Skip => return None,
+                datum => fields.push(datum.unwrap_or(Datum::Null)),
             }
-            datum => fields.push(datum.unwrap_or(Datum::Null)),
         }
-    }
 
-    let mut sum = None;
-    if let Some(measure) = &spec.measure {
-        match row.extract(measure)? {
-            None | Some(Datum::Null) => return Ok(RowContribution::Nothing),
-            Some(datum) if spec.kind == IndexKind::Sum => sum = Some(row.summand(measure, &datum)?),
-            Some(datum) => fields.push(datum),
+        let mut summand = None;
+        if let Some(measure) = &spec.measure {
+            match self.indexed(measure) {
+                None | Some(Datum::Null) => return None,
+                Some(datum) if spec.kind == IndexKind::Sum => {
+                    summand = self.summand(measure, &datum)
+                }
+                Some(datum) => fields.push(datum),
+            }
         }
-    }
 
-    // A row has one key, or one for each distinct element of a list.
-    let keys = lists::key_fields(definition, fields);
-    if spec.kind.has_entries() {
-        return row.entries(keys);
-    }
-    row.groups(keys, sum)
-}
-
-/// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field.
-pub(super) fn unique_fields(
-    definition: &IndexDefinition,
-    key: &[u8],
-    value: &[u8],
-) -> Result<Vec<Vec<Datum>>, RowError> {
-    let spec = definition.spec();
-    let Some(key_suffix) = spec.strip_prefix(key) else {
-        return Ok(Vec::new());
-    };
-    let row = UserRow {
-        definition,
-        key,
-        fields: RowFields::new(key_suffix, value),
-    };
-    if !row.is_selected()? {
-        return Ok(Vec::new());
-    }
-
-    let mut fields = Vec::with_capacity(spec.on.len());
-    for field in &spec.on {
-        match row.extract(field)? {
-            Some(datum) => fields.push(datum),
-            None => return Ok(Vec::new()),
+        if !self.is_listable {
+            return Some(RowContribution::Nothing);
         }
-    }
-
-    let mut values = Vec::new();
-    for key_fields in lists::key_fields(definition, fields) {
-        // The other fields are repeated for each element of a list, so their size needs a limit. The key is
-        // encoded only to fail if it is too long.
-        if definition.list_column().is_some() {
-            row.index_key(INDEX_ENTRY, &key_fields, key)?;
+        if spec.kind.has_entries() {
+            let keys = self.keys(INDEX_ENTRY, fields, self.row.key);
+            return Some(self.entries(keys));
         }
-        if !key_fields.contains(&Datum::Null) {
-            values.push(key_fields);
+        // Many rows share a group, so its key contains no user key.
+        let keys = self.keys(INDEX_GROUP, fields, b"").into_iter();
+        let groups = keys.map(|key| RowContribution::Group { key, summand });
+        Some(RowContribution::of(groups.collect()))
+    }
+
+    /// Returns the row's index key, or one for each distinct and suitable element of its list.
+    fn keys(&mut self, row_kind: u8, fields: Vec<Datum>, user_key: &[u8]) -> Vec<Bytes> {
+        let definition = self.row.definition;
+        let mut keys = Vec::new();
+        for mut fields in lists::key_fields(definition, fields) {
+            match self.row.index_key(row_kind, &fields, user_key) {
+                Ok(key) => keys.push(key),
+                Err(error) => {
+                    self.record(error);
+                    if self.long_elements.len() == MAX_LONG_KEYS {
+                        return Vec::new();
+                    }
+                    let column = definition.list_column().map(|(column, _)| column);
+                    self.long_elements
+                        .extend(column.map(|column| fields.swap_remove(column)));
+                }
+            }
         }
-    }
-    Ok(values)
-}
-
-/// Returns the strings in each field of a `text` index, for a row with the index's prefix.
-pub(super) fn texts(
-    definition: &IndexDefinition,
-    key: &[u8],
-    value: &[u8],
-) -> Result<Vec<Vec<String>>, RowError> {
-    let key_suffix = key
-        .get(definition.spec().prefix.len()..)
-        .unwrap_or_default();
-    UserRow {
-        definition,
-        key,
-        fields: RowFields::new(key_suffix, value),
-    }
-    .texts()
-}
-
-impl UserRow<'_> {
-    /// Whether the row matches the filter of a partial index.
-    fn is_selected(&self) -> Result<bool, RowError> {
-        let partial = self.definition.partial();
-        partial.filter.try_matches(&|condition| {
-            let Some(field) = partial.field(&condition.field) else {
-                return Ok(false);
-            };
-            let datum = self.extract(field)?.unwrap_or(Datum::Null);
-            Ok(condition.matches(&field.comparable(&datum)))
-        })
+        keys
     }
 
-    /// Returns the row's entries. Each item of `keys` has the fields of one index key.
-    fn entries(&self, keys: impl Iterator<Item = Vec<Datum>>) -> Result<RowContribution, RowError> {
-        let mut value = self.entry_value()?;
-        let keys = keys.map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key));
-        let keys = match keys.exactly_one() {
-            Ok(key) => return Ok(RowContribution::Entry { key: key?, value }),
-            Err(keys) => keys,
+    fn entries(&mut self, keys: Vec<Bytes>) -> RowContribution {
+        let Some(mut value) = self.entry_value() else {
+            return RowContribution::Nothing;
         };
 
-        // The row has a list. Its entries share a large value, instead of each having a copy.
-        let mut entries = Vec::new();
-        if value.len() > lists::MAX_COPIED_BYTES {
+        // The entries for a list share a large value, instead of each having a copy.
+        let mut entries = Vec::with_capacity(keys.len());
+        if keys.len() > 1 && value.len() > lists::MAX_COPIED_BYTES {
             entries.push(RowContribution::Entry {
-                key: layout::shared_key(self.definition, self.key),
+                key: layout::shared_key(self.row.definition, self.row.key),
                 value,
             });
             value = Bytes::from_static(layout::SHARED);
         }
-        for key in keys {
-            entries.push(RowContribution::Entry {
-                key: key?,
-                value: value.clone(),
-            });
-        }
-        Ok(RowContribution::Several(entries))
+        entries.extend(keys.into_iter().map(|key| RowContribution::Entry {
+            key,
+            value: value.clone(),
+        }));
+        RowContribution::of(entries)
     }
 
-    /// Returns the row's shares of groups. Each item of `keys` has the fields of one group.
-    fn groups(
-        &self,
-        keys: impl Iterator<Item = Vec<Datum>>,
-        summand: Option<FixedDecimal>,
-    ) -> Result<RowContribution, RowError> {
-        // Many rows share a group, so its key contains no user key.
-        let no_user_key = b"";
-        let groups = keys.map(|fields| {
-            self.index_key(INDEX_GROUP, &fields, no_user_key)
-                .map(|key| RowContribution::Group { key, summand })
-        });
-        match groups.exactly_one() {
-            Ok(only_group) => only_group,
-            Err(groups) => {
-                let groups = groups.collect::<Result<Vec<_>, RowError>>()?;
-                Ok(RowContribution::Several(groups))
+    /// Encodes the fields in the value of an entry. Covering fields that are too large become unknown. Returns `None` if the
+    /// other fields alone are too large.
+    fn entry_value(&mut self) -> Option<Bytes> {
+        let definition = self.row.definition;
+        let fields = || layout::value_fields(definition);
+        let mut data = fields().map(|field| self.stored(field)).collect_vec();
+        let value = layout::entry_value(&data);
+        if value.len() <= MAX_INDEX_COVERING_BYTES {
+            return Some(value);
+        }
+
+        let covering_count = definition.spec().covering.len();
+        let (covering, originals) = data.split_at_mut(covering_count);
+        let needed_bytes = layout::entry_value(originals).len();
+        layout::drop_largest(
+            covering,
+            MAX_INDEX_COVERING_BYTES.saturating_sub(needed_bytes),
+        );
+        let value = layout::entry_value(&data);
+        if value.len() <= MAX_INDEX_COVERING_BYTES {
+            return Some(value);
+        }
+
+        let (field, length) = longest(fields(), &data)
+            .expect("a value without fields has one byte, which is within the limit");
+        let found = format!(
+            "{length} bytes long, which makes an entry of {} bytes",
+            value.len()
+        );
+        let expected = format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes");
+        self.reject(self.row.error(field, found, expected));
+        None
+    }
+
+    /// Returns the number that the row adds to its group's sum.
+    fn summand(&mut self, measure: &Field, datum: &Datum) -> Option<FixedDecimal> {
+        let summand = match datum {
+            Datum::Number(number) => FixedDecimal::from_number(number),
+            _ => None,
+        };
+        if summand.is_none() {
+            self.reject(self.row.error(measure, datum.describe(), SUMMAND.into()));
+        }
+        summand
+    }
+
+    /// Returns what a `text` index stores: the words of the row's strings. Missing fields count as empty.
+    fn document(&mut self) -> RowContribution {
+        let definition = self.row.definition;
+        let mut texts = Vec::new();
+        let mut unsuitable_texts = Some(Vec::new());
+        for field in &definition.spec().on {
+            let (datum, error) = self.row.read(field);
+            let datum = datum.unwrap_or(Datum::Null);
+            self.error = self.error.take().or(error);
+            for element in datum.elements() {
+                if matches!(element, Datum::Null | Datum::String(_)) {
+                    continue;
+                }
+                self.record(self.row.error(field, element.describe(), "a string".into()));
+                match &mut unsuitable_texts {
+                    Some(texts) if !element.has_unknown_part() => {
+                        add_texts(element.to_json(), texts)
+                    }
+                    _ => unsuitable_texts = None,
+                }
             }
+            texts.push(strings(&datum));
         }
-    }
 
-    fn error(&self, field: &Field, found: String, expected: String) -> RowError {
-        RowError {
-            key: Bytes::copy_from_slice(self.key),
-            field: field.name.clone(),
-            found,
-            expected,
+        let document = self.document_of(&texts);
+        if self.error.is_some() {
+            self.record_words(document.is_some(), &texts, unsuitable_texts);
         }
+        document.map_or(RowContribution::Nothing, |document| {
+            RowContribution::Document(Box::new(document))
+        })
     }
 
-    /// Returns `None` if the row lacks the field.
-    fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
-        let datum = self
-            .fields
-            .find(&field.source)
-            .map_err(|(found, expected)| self.error(field, found, expected.into()))?;
-        if let Some(datum) = &datum
-            && let Some(wanted) = field.datum_type
-            && let Some(misfit) = datum
-                .elements()
-                .iter()
-                .find(|element| !element.fits(wanted))
-        {
-            return Err(self.error(field, misfit.describe(), format!("a {}", wanted.name())));
-        }
-        Ok(datum)
-    }
-
-    /// Returns the strings in each indexed field.
-    fn texts(&self) -> Result<Vec<Vec<String>>, RowError> {
-        let on = &self.definition.spec().on;
-        on.iter().map(|field| self.strings(field)).collect()
-    }
-
-    fn strings(&self, field: &Field) -> Result<Vec<String>, RowError> {
-        let Some(datum) = self.extract(field)? else {
-            return Ok(Vec::new());
-        };
-        let string = |element: &Datum| match element {
-            Datum::Null => Ok(String::new()),
-            Datum::String(text) => Ok(text.clone()),
-            other => Err(self.error(field, other.describe(), "a string".into())),
-        };
-        datum.elements().iter().map(string).collect()
-    }
-
-    /// Returns what a `text` index stores. Missing fields count as empty.
-    fn document(&self) -> Result<RowContribution, RowError> {
-        let on = &self.definition.spec().on;
-        let texts = self.texts()?;
-        let Some(words) = Analyser::of(self.definition).row_words(&texts) else {
+    /// Returns the document with the strings in each field, if the index can and should contain it.
+    fn document_of(&mut self, texts: &[Vec<String>]) -> Option<TextDocument> {
+        let definition = self.row.definition;
+        let on = &definition.spec().on;
+        let Some(words) = Analyser::of(definition).row_words(texts) else {
             let sizes = texts
                 .iter()
                 .map(|texts| texts.iter().map(String::len).sum::<usize>());
             let largest_field = &on[sizes.clone().position_max().unwrap_or_default()];
-            return Err(self.error(
+            self.reject(self.row.error(
                 largest_field,
                 format!("in a row with {} bytes of text", sizes.sum::<usize>()),
                 format!(
                     "short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"
                 ),
             ));
+            return None;
         };
 
         // Unless the index skips it, a row without words still matches filters, and searches that only exclude words.
         // Each word in `words` is followed by a space.
         let has_words = words.contains(' ');
-        if !has_words && self.definition.spec().missing == MissingFieldPolicy::Skip {
-            return Ok(RowContribution::Nothing);
+        if !has_words && definition.spec().missing == MissingFieldPolicy::Skip {
+            return None;
         }
 
+        let key = self.row.key;
         let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;
-        if self.key.len() > max_key_bytes {
-            let found = format!("in a row with {} bytes in its key", self.key.len());
-            return Err(self.error(
-                &on[0],
-                found,
-                format!("in a row with at most {max_key_bytes}"),
-            ));
+        if key.len() > max_key_bytes {
+            let found = format!("in a row with {} bytes in its key", key.len());
+            let expected = format!("in a row with at most {max_key_bytes}");
+            self.reject(self.row.error(&on[0], found, expected));
         }
-        let document = TextDocument::new(self.key, self.entry_value()?, words);
-        Ok(RowContribution::Document(Box::new(document)))
+        let covering = self.entry_value()?;
+        self.is_listable
+            .then(|| TextDocument::new(key, covering, words))
     }
 
-    /// Returns the number that the row adds to its group's sum.
-    fn summand(&self, measure: &Field, datum: &Datum) -> Result<FixedDecimal, RowError> {
-        let summand = match datum {
-            Datum::Number(number) => FixedDecimal::from_number(number),
-            _ => None,
-        };
-        summand.ok_or_else(|| self.error(measure, datum.describe(), SUMMAND.into()))
-    }
-
-    /// Encodes an index key. If it is too long, the error names its longest field.
-    fn index_key(
-        &self,
-        row_kind: u8,
-        fields: &[Datum],
-        user_key: &[u8],
-    ) -> Result<Bytes, RowError> {
-        let key = layout::encode_key(self.definition, row_kind, fields, user_key);
-        if key.len() <= MAX_INDEX_KEY_BYTES {
-            return Ok(key);
+    /// Sets the words for the gap of a text. `missing` has the texts within its unsuitable values, if they are known.
+    fn record_words(
+        &mut self,
+        is_listed: bool,
+        texts: &[Vec<String>],
+        mut missing: Option<Vec<String>>,
+    ) {
+        let analyser = Analyser::of(self.row.definition);
+        let strings = texts.iter().flatten();
+        if let Some(missing) = &mut missing {
+            let plain = self.row.fields.plain_value();
+            missing.extend(plain.map(|plain| String::from_utf8_lossy(plain).into_owned()));
+            if !is_listed {
+                missing.extend(strings.clone().cloned());
+            }
         }
-
-        let (field, length) = longest(self.definition.entry_columns(), fields)
-            .expect("an index is on at least one field");
-        let found = format!(
-            "{length} bytes long, which makes an index key of {} bytes",
-            key.len()
-        );
-        let expected = format!(
-            "short enough for the limit of {MAX_INDEX_KEY_BYTES} bytes; the row's own key has {}",
-            self.key.len()
-        );
-        Err(self.error(field, found, expected))
-    }
-
-    /// Encodes the covering fields. If they are too large, the error names the largest one.
-    fn entry_value(&self) -> Result<Bytes, RowError> {
-        let fields = || layout::value_fields(self.definition);
-        let mut covering = Vec::new();
-        for field in fields() {
-            covering.push(match self.extract(field)? {
-                Some(datum) => datum,
-                None if field.is_list() => Datum::List(Vec::new()),
-                None => Datum::Null,
-            });
+        self.words.missing = missing.and_then(|missing| analyser.distinct_words(&missing));
+        if is_listed {
+            self.words.listed = analyser
+                .distinct_words(strings)
+                .expect("the words of a document are within the limit");
         }
-        let value = layout::entry_value(&covering);
-        if value.len() <= MAX_INDEX_COVERING_BYTES {
-            return Ok(value);
-        }
-
-        let (field, length) = longest(fields(), &covering)
-            .expect("a value without fields has one byte, which is within the limit");
-        let found = format!(
-            "{length} bytes long, which makes {} bytes of covering fields",
-            value.len()
-        );
-        let expected = format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes");
-        Err(self.error(field, found, expected))
     }
-}
-
-/// Returns the field with the longest encoded value, and this length. `None` if there are no fields.
-fn longest<'f>(
-    fields: impl Iterator<Item = &'f Field>,
-    data: &[Datum],
-) -> Option<(&'f Field, usize)> {
-    // The first byte of an encoded value is its format.
-    let lengths = data
-        .iter()
-        .map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
-    fields.zip(lengths).max_by_key(|(_, length)| *length)
 }

@@ -25,6 +25,8 @@ pub struct EntryItem {
     pub measure: Option<JsonValue>,
     /// The covering fields, by name.
     pub covering: JsonObject,
+    /// Whether the index doesn't store some of the covering fields. The caller must [add them](super::QueryPlan::complete).
+    pub lacks_covering: bool,
 }
 
 /// A group of user rows with its aggregates. Aggregates that the query does not ask for are `None`.

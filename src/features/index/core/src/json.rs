@@ -11,13 +11,15 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{Datum, Number, describe_number};
-use kvorum_types::json::{ExtractedNumbers, JsonShape, parse_json};
+use kvorum_types::json::{ExtractedNumbers, JsonShape, JsonValue, parse_json};
 
 /// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.
 const MAX_PARSED_BYTES: usize = 64 * 1024 * 1024;
 /// The memory for a parsed object without its members, and for a member or an item of an array.
 const OBJECT_BYTES: usize = 640;
 const ITEM_BYTES: usize = 128;
+/// The maximum nesting of an unsuitable value. It leaves room for the levels that a result adds.
+const MAX_UNSUITABLE_DEPTH: usize = 60;
 
 pub(super) struct JsonDocument {
     /// The parsed value. Each number is replaced by the index of its text in `numbers`.
@@ -77,11 +79,50 @@ impl JsonDocument {
         }
     }
 
+    /// Returns a part of [`value`](Self::value) as an unsuitable value.
+    pub(super) fn unsuitable(&self, part: &Value) -> Datum {
+        unsuitable(&self.exact(part))
+    }
+
+    /// Returns a part of [`value`](Self::value) with its original numbers.
+    pub(super) fn exact(&self, part: &Value) -> JsonValue {
+        match part {
+            Value::Null => JsonValue::Null,
+            Value::Bool(value) => JsonValue::Bool(*value),
+            Value::Number(index) => self.number_text(index).map(JsonValue::number).into(),
+            Value::String(text) => text.into(),
+            Value::Array(items) => items.iter().map(|item| self.exact(item)).collect(),
+            Value::Object(members) => JsonValue::Object(
+                members
+                    .iter()
+                    .map(|(name, member)| (name.clone(), self.exact(member)))
+                    .collect(),
+            ),
+        }
+    }
+
     /// Returns the original text of the number that `index` has replaced.
     fn number_text(&self, index: &serde_json::Number) -> Option<&str> {
         let index = usize::try_from(index.as_u64()?).ok()?;
         self.numbers.get(index).map(String::as_str)
     }
+}
+
+/// Returns a JSON value as an unsuitable value, which is unknown if it is nested too deeply.
+pub(super) fn unsuitable(value: &JsonValue) -> Datum {
+    let json = value.to_string();
+    if JsonShape::of(json.as_bytes()).depth > MAX_UNSUITABLE_DEPTH {
+        return Datum::UNKNOWN;
+    }
+    Datum::Unsuitable(json)
+}
+
+/// Whether a value begins like a JSON object or array. If such a value is not valid JSON, a more lenient parser might
+/// still find fields in it.
+pub(super) fn looks_structured(value: &[u8]) -> bool {
+    let byte_order_mark = "\u{feff}".as_bytes();
+    let text = value.strip_prefix(byte_order_mark).unwrap_or(value);
+    matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
 }
 
 fn check_parsed_size(text: &[u8]) -> Result<(), String> {

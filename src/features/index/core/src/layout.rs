@@ -18,7 +18,8 @@
 //! as the index's definition specifies. Covering fields are always encoded for ascending order.
 //! A key has only one element of a list, and the folded form of a `nocase` field. The original values of these fields
 //! follow the covering fields. The module `lists` has the details of shared values.
-//! The module `text` describes the segments of a `text` index, which take the place of groups.
+//! The module `text` describes the segments of a `text` index, which take the place of groups. The module `gap` describes
+//! the rows for user rows that can't be indexed.
 //!
 //! For example, the user row `user/7` with the value `{"team": "blue", "name": "Ada"}` leads to these index rows:
 //!
@@ -132,6 +133,39 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
         datum.encode(SortOrder::Asc, &mut value);
     }
     value.freeze()
+}
+
+/// Decodes all values that [`entry_value`] has encoded, or returns `None` if they are malformed.
+pub(super) fn read_data(value: &[u8]) -> Option<Vec<Datum>> {
+    let mut input = value.strip_prefix(&[FORMAT])?;
+    let mut data = Vec::new();
+    while !input.is_empty() {
+        data.push(Datum::take(SortOrder::Asc, &mut input)?);
+    }
+    Some(data)
+}
+
+/// Returns the size of a value within an [`entry_value`].
+pub(super) fn encoded_bytes(datum: &Datum) -> usize {
+    let mut encoded = BytesMut::new();
+    datum.encode(SortOrder::Asc, &mut encoded);
+    encoded.len()
+}
+
+/// Replaces the largest values by unknown ones, until their total size is at most `max_bytes`, or none is left.
+pub(super) fn drop_largest(data: &mut [Datum], max_bytes: usize) {
+    let mut by_size: Vec<_> = data
+        .iter_mut()
+        .map(|datum| (encoded_bytes(datum), datum))
+        .collect();
+    by_size.sort_by_key(|(size_bytes, _)| *size_bytes);
+    let mut total_bytes: usize = by_size.iter().map(|(size_bytes, _)| size_bytes).sum();
+    while total_bytes > max_bytes
+        && let Some((size_bytes, datum)) = by_size.pop()
+    {
+        *datum = Datum::UNKNOWN;
+        total_bytes = total_bytes - size_bytes + encoded_bytes(datum);
+    }
 }
 
 /// Decodes the [`value_fields`] of an entry.

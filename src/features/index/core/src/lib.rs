@@ -21,7 +21,8 @@
 //!   turns the scanned index rows into results. A [`SearchReader`] does this for full-text searches.
 //!
 //! Only a `unique` index also takes part in the writes, to reject duplicates: see [`OwnerAssignment`].
-//! A row that can't be indexed is reported as a [`RowError`] and left out of the index.
+//! A row that can't be indexed completely is reported as a [`RowError`]. A [`GapReader`] fails the queries that it could
+//! change.
 //!
 //! Nothing here performs I/O, waits or reads a clock. The module `layout` describes the stored rows.
 
@@ -35,6 +36,7 @@ mod expiries;
 mod explain;
 mod extract;
 mod fixed_decimal;
+mod gap;
 mod items;
 mod json;
 mod layout;
@@ -48,8 +50,10 @@ mod projection;
 mod query;
 mod ranges;
 mod reader;
+mod row;
 mod text;
 mod unique;
+mod unsuitable;
 
 #[cfg(test)]
 mod tests;
@@ -58,8 +62,8 @@ pub use checkpoint::{
     DeadLetter, IndexCheckpoint, IndexState, checkpoint_key, dead_letter_range, definition_key,
 };
 pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
-pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
+pub use gap::{ALLOW_INCOMPLETE, GapReader, gap_range};
 pub use items::{EntryItem, GroupItem, ResultItem};
 pub use kvorum_definitions::index::*;
 pub use lists::ScannedRows;
@@ -67,10 +71,11 @@ pub use plan::{QueryPlan, plan};
 pub use projection::ProjectionBatch;
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{IndexReader, ScanAction};
+pub use row::RowError;
 pub use text::{
     SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch,
 };
 pub use unique::{
     DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, VALUE_HASH_BYTES,
-    ValuesByKey, owner_row, recovery_marker_key, unique_constraint,
+    ValuesByKey, Violations, owner_row, recovery_marker_key, unique_constraint,
 };

@@ -24,6 +24,7 @@ pub(super) const MAX_COPIED_BYTES: usize = 512;
 const MAX_SHARED_ENTRIES: usize = 16;
 
 /// Returns the fields of each index key of a row, in their comparable form. `fields` has the row's values for them.
+/// The unsuitable elements of a list have no key.
 pub(super) fn key_fields(
     definition: &IndexDefinition,
     mut fields: Vec<Datum>,
@@ -39,11 +40,16 @@ pub(super) fn key_fields(
         return itertools::Either::Left([fields].into_iter());
     };
     let list = std::mem::replace(&mut fields[list_column], Datum::Null);
-    let elements = list.elements().iter().cloned().sorted_unstable().dedup();
+    let elements = suitable_elements(&list).cloned().sorted_unstable().dedup();
     itertools::Either::Right(elements.map(move |element| {
         fields[list_column] = element;
         fields.clone()
     }))
+}
+
+fn suitable_elements(list: &Datum) -> impl Iterator<Item = &Datum> {
+    let elements = list.elements().iter();
+    elements.filter(|element| element.unsuitable_json().is_none())
 }
 
 /// Turns a filter of rows into a *key filter*: a filter of index keys that selects at least one entry of each matching
@@ -111,7 +117,7 @@ impl QueryPlan {
                 if condition.field == field.name {
                     condition.matches(element)
                 } else {
-                    self.meets(condition, key, stored)
+                    self.meets(condition, key, stored) == Some(true)
                 }
             })
         };
@@ -124,10 +130,7 @@ impl QueryPlan {
             }
         };
 
-        let mut elements = list
-            .elements()
-            .iter()
-            .map(|element| field.comparable(element));
+        let mut elements = suitable_elements(list).map(|element| field.comparable(element));
         is_selected(current)
             && !elements.any(|element| is_earlier(&element) && is_selected(&element))
     }

@@ -3,11 +3,15 @@
 
 use std::cell::OnceCell;
 
-use super::json::JsonDocument;
+use super::json::{JsonDocument, looks_structured, unsuitable};
 use super::members::JsonMembers;
 use super::{Datum, FieldPath, FieldSource, Number};
 use kvorum_definitions::index::limits::MAX_INDEX_LIST_ELEMENTS;
+use kvorum_types::json::JsonValue;
 use kvorum_types::tuple::{self, Element};
+
+/// The size up to which the unsuitable parts of a value are kept.
+const MAX_SELECTED_BYTES: usize = kvorum_types::limits::MAX_VALUE_BYTES;
 
 /// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,
 /// and the values that are allowed.
@@ -37,10 +41,7 @@ impl<'r> RowFields<'r> {
     pub(super) fn find(&self, source: &FieldSource) -> FieldLookup {
         let part = match source {
             FieldSource::Path(path) => return self.find_path(path),
-            FieldSource::KeyPart { part, separator } => self
-                .key_suffix
-                .split(|byte| byte == separator)
-                .nth(usize::from(*part)),
+            FieldSource::KeyPart { part, separator } => self.key_part(*part, *separator),
             FieldSource::KeyElement(position) => return self.find_element(*position),
             FieldSource::Key => Some(self.key_suffix),
         };
@@ -54,6 +55,40 @@ impl<'r> RowFields<'r> {
                 "valid UTF-8",
             )),
         }
+    }
+
+    /// Returns the value of a field for which [`find`](Self::find) has failed. A list keeps its suitable elements.
+    pub(super) fn find_unsuitable(&self, source: &FieldSource) -> Datum {
+        let lossy = |part: &[u8]| unsuitable(&String::from_utf8_lossy(part).into_owned().into());
+        let absent = || unsuitable(&JsonValue::Null);
+        match source {
+            FieldSource::Path(path) => match self.document() {
+                Ok(document) => unsuitable_at(document, path),
+                Err(_) if looks_structured(self.value) => Datum::UNKNOWN,
+                Err(_) => absent(),
+            },
+            FieldSource::KeyPart { part, separator } => {
+                self.key_part(*part, *separator).map_or_else(absent, lossy)
+            }
+            FieldSource::KeyElement(_) if tuple::decode(self.key_suffix).is_err() => absent(),
+            FieldSource::KeyElement(_) => Datum::UNKNOWN,
+            FieldSource::Key => lossy(self.key_suffix),
+        }
+    }
+
+    /// Returns the row's value if a path has found that it is not JSON.
+    pub(super) fn plain_value(&self) -> Option<&'r [u8]> {
+        matches!(self.document.get(), Some(Err(_))).then_some(self.value)
+    }
+
+    fn document(&self) -> &Result<JsonDocument, String> {
+        self.document
+            .get_or_init(|| JsonDocument::parse(self.value))
+    }
+
+    fn key_part(&self, part: impl Into<usize>, separator: u8) -> Option<&'r [u8]> {
+        let mut parts = self.key_suffix.split(|byte| *byte == separator);
+        parts.nth(part.into())
     }
 
     /// Returns an element of a tuple key.
@@ -90,10 +125,7 @@ impl<'r> RowFields<'r> {
         }
 
         // Otherwise, parse the whole value.
-        let document = match self
-            .document
-            .get_or_init(|| JsonDocument::parse(self.value))
-        {
+        let document = match self.document() {
             Ok(document) => document,
             Err(error) => {
                 return Err((
@@ -118,7 +150,7 @@ impl<'r> RowFields<'r> {
 
 /// Returns the elements that a path with `[*]` selects. An empty list counts as missing.
 fn find_list(document: &JsonDocument, path: &FieldPath) -> FieldLookup {
-    if let Some(scalar) = path.misplaced_scalar(document.value()) {
+    if let Some(scalar) = path.misplaced_scalars(document.value()).first() {
         return Err((document.datum(scalar)?.describe(), "a list"));
     }
     let nodes = path.select(document.value());
@@ -133,6 +165,47 @@ fn find_list(document: &JsonDocument, path: &FieldPath) -> FieldLookup {
         .map(|node| document.datum(node))
         .collect::<Result<Vec<_>, _>>()?;
     Ok((!elements.is_empty()).then_some(Datum::List(elements)))
+}
+
+/// Returns what a path selects in a document, if that is unsuitable as a whole or in part.
+fn unsuitable_at(document: &JsonDocument, path: &FieldPath) -> Datum {
+    let root = document.value();
+    let nodes = path.select(root);
+    let misplaced = path.misplaced_scalars(root);
+    let hides_values = path.lacks_wildcard_for(root);
+
+    // With `..`, the nodes can contain each other, so their total size can be a multiple of the document's.
+    let mut size_bytes = 0;
+    for node in &nodes {
+        size_bytes += node.to_string().len();
+        if size_bytes > MAX_SELECTED_BYTES {
+            return Datum::UNKNOWN;
+        }
+    }
+    if nodes.len() + misplaced.len() > MAX_INDEX_LIST_ELEMENTS {
+        if hides_values {
+            return Datum::UNKNOWN;
+        }
+        let all = nodes.iter().chain(&misplaced);
+        return unsuitable(&all.map(|node| document.exact(node)).collect());
+    }
+
+    let element = |node| {
+        document
+            .datum(node)
+            .unwrap_or_else(|_| document.unsuitable(node))
+    };
+    let mut elements: Vec<Datum> = nodes.iter().copied().map(element).collect();
+    elements.extend(misplaced.iter().map(|node| document.unsuitable(node)));
+    if hides_values {
+        elements.push(Datum::UNKNOWN);
+    }
+
+    let is_list = path.is_list() && !nodes.is_empty();
+    if is_list || elements.len() > 1 {
+        return Datum::List(elements);
+    }
+    elements.pop().unwrap_or(Datum::UNKNOWN)
 }
 
 #[cfg(test)]

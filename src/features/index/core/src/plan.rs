@@ -25,12 +25,16 @@ use itertools::Itertools;
 
 use super::columns::{Columns, describe_fields};
 use super::coverage;
+use super::gap::incomplete;
+use super::items::{EntryItem, named_fields};
 use super::layout;
 use super::lists;
 use super::page_token::{PageToken, query_digest};
 use super::query::{OrderBy, check_page_limit};
 use super::ranges::{self, required_conditions};
+use super::row::UserRow;
 use super::text::SearchPlan;
+use super::unsuitable;
 use super::{
     Aggregate, Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, Query,
 };
@@ -61,7 +65,11 @@ pub struct QueryPlan {
     /// The timestamp at which all pages are read, and the index's watermark at that timestamp. `None` for the
     /// first page, which determines them.
     pub(super) snapshot: Option<(Timestamp, Timestamp)>,
+    /// The bound in the page token. `None` for the first page, and for a search.
+    pub(super) resumed_at: Option<Bytes>,
     pub(super) with_rows: bool,
+    /// Whether rows with unsuitable values may be missing from the results, or lack these values.
+    allows_incomplete: bool,
 }
 
 /// How index rows are combined into groups.
@@ -136,7 +144,9 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         limit: query.limit,
         digest: query_digest(query),
         snapshot: None,
+        resumed_at: None,
         with_rows: query.with_rows,
+        allows_incomplete: false,
     };
     if direction == Direction::Reverse {
         plan.ranges.make_contiguous().reverse();
@@ -159,51 +169,98 @@ impl QueryPlan {
         self.snapshot
     }
 
-    /// Whether an index row matches the filter. `stored` contains its [`value_fields`](layout::value_fields).
-    pub(super) fn matches(&self, key: &[Datum], stored: &[Datum]) -> bool {
-        self.filter
-            .matches(|condition| self.meets(condition, key, stored))
+    /// Accepts results that rows with unsuitable values could change. Such a value then passes no test of the filter.
+    pub fn allow_incomplete(&mut self) {
+        self.allows_incomplete = true;
     }
 
-    /// Like `matches`, but for one condition.
+    /// Sets the covering fields of a result that [lacks some](EntryItem::lacks_covering). `value` is its user row at the
+    /// watermark.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a field can't be read, unless the plan [allows that](Self::allow_incomplete). The field is then null.
+    pub fn complete(&self, entry: &mut EntryItem, value: &[u8]) -> Result<()> {
+        let Some(row) = UserRow::new(&self.definition, &entry.key, value) else {
+            return Ok(());
+        };
+        let fields = &self.definition.spec().covering;
+        let data = fields.iter().map(|field| row.stored(field)).collect_vec();
+        if !self.allows_incomplete
+            && let Some(position) = data.iter().position(Datum::has_unknown_part)
+        {
+            row.suitable(&fields[position])
+                .map_err(|error| incomplete(&self.definition, &entry.key, &error.reason()))?;
+        }
+        entry.covering = named_fields(fields, &data);
+        entry.lacks_covering = false;
+        Ok(())
+    }
+
+    /// Whether an index row matches the filter. `stored` contains its [`value_fields`](layout::value_fields).
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if an unsuitable value in the row `user_key` leaves this in doubt.
+    pub(super) fn matches(&self, user_key: &[u8], key: &[Datum], stored: &[Datum]) -> Result<bool> {
+        let result =
+            self.filter
+                .try_matches(&|condition| match self.meets(condition, key, stored) {
+                    Some(is_met) => Ok(is_met),
+                    None if self.allows_incomplete => Ok(condition.is_negated),
+                    None => Err(condition.field.clone()),
+                });
+        result.map_err(|field| {
+            let reason = format!(
+                "the filter tests the field {field}, whose value has another type than the index expects, or is too large"
+            );
+            incomplete(&self.definition, user_key, &reason)
+        })
+    }
+
+    /// Like `matches`, but for one condition. Returns `None` if it is in doubt.
     pub(super) fn meets(
         &self,
         condition: &FilterCondition,
         key: &[Datum],
         stored: &[Datum],
-    ) -> bool {
-        self.comparable(&condition.field, key, stored)
-            .is_some_and(|datum| condition.matches(&datum))
+    ) -> Option<bool> {
+        match self.comparable(&condition.field, key, stored) {
+            Some((field, datum)) => unsuitable::meets(field, condition, &datum),
+            None => Some(false),
+        }
     }
 
-    /// Returns the value of the field `name` in the form in which filters compare it. `key` and `stored` are the fields in
+    /// Returns the field `name`, and its value in the form in which filters compare it. `key` and `stored` are the fields in
     /// the key and in the value of an index row.
     ///
     /// A key field is normally taken from `key`. The exception is a list, such as the tags `["a", "b"]`. The index has one
     /// row for each element, whose key contains only this element. A query for groups tests just that element. But a query
     /// for user rows must test the whole list, which is in `stored`.
-    pub(super) fn comparable<'d>(
-        &self,
+    fn comparable<'d>(
+        &'d self,
         name: &str,
         key: &'d [Datum],
         stored: &'d [Datum],
-    ) -> Option<Cow<'d, Datum>> {
+    ) -> Option<(&'d Field, Cow<'d, Datum>)> {
         let mut key_fields = self.definition.entry_columns().zip(key);
         if let Some((field, datum)) = key_fields.find(|(field, _)| field.name == name)
             && (self.grouping.is_some() || !field.is_list())
         {
-            return Some(Cow::Borrowed(datum));
+            return Some((field, Cow::Borrowed(datum)));
         }
         let (field, datum) = layout::value_fields(&self.definition)
             .zip(stored)
             .find(|(field, _)| field.name == name)?;
-        Some(field.comparable(datum))
+        Some((field, field.comparable(datum)))
     }
 
     /// Restricts the plan to the keys after the page that returned `token`.
     fn resume(&mut self, token: PageToken) {
         if let Some(search) = &mut self.search {
             search.resume_at = token.bound.clone();
+        } else {
+            self.resumed_at = Some(token.bound.clone());
         }
         self.skip_to(token.bound);
         self.snapshot = Some((token.read_ts, token.watermark));

@@ -22,7 +22,7 @@
 //! ```
 //!
 //! If a row can't be indexed, the index's [`RowErrorPolicy`] applies. The index either halts before the row's
-//! transaction ([`IndexState::Halted`]), or continues without the row. With the policy `DeadLetter`, the
+//! transaction ([`IndexState::Halted`]), or continues with the suitable parts of the row. With the policy `DeadLetter`, the
 //! projector also stores a [`DeadLetter`]. The dead letter is deleted once the row can be indexed or no
 //! longer exists.
 //!
@@ -56,7 +56,9 @@ use super::checkpoint::{
 use super::expiries::{self, ExpiryChanges};
 use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErrorPolicy};
 use kvorum_types::codec;
-use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
+use kvorum_types::{
+    BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite, key_after,
+};
 
 /// The number of index rows that a batch writes, and their size.
 #[derive(Clone, Copy)]
@@ -323,18 +325,32 @@ impl ProjectionBatch {
         self.checkpoint.cursor = cursor;
     }
 
-    /// Tries again to index a row that has a dead letter. `value` is the row's value at the watermark. If the
-    /// row can be indexed or no longer exists, the dead letter is deleted.
+    /// Indexes a row that has a dead letter again. `value` is the row's value at the watermark. If the row can be indexed
+    /// or no longer exists, the dead letter is deleted. Pass the rows in key order.
     pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        let value = value.map(|value| &value[..]);
-        // A row with a dead letter is not in the index, so there is nothing to replace.
-        if let Ok(delta) = self.delta_of_insertion(key, value)
-            && delta.rejected.is_none()
+        let after = value.map(|value| &value[..]);
+        let mut before = after;
+        if let Some(from) = &mut self.checkpoint.bare_letters_from
+            && *key >= *from
         {
-            self.combined.add(key, delta);
+            *from = key_after(key);
+            before = None;
+        }
+        let lenient = self.definition.with_dead_letters();
+        let delta = self
+            .combined
+            .delta(&lenient, key, before, after)
+            .expect("with dead letters, no row halts an index");
+        if delta.rejected.is_none() {
             let had_letter = true;
             self.set_dead_letter(key.clone(), had_letter, None);
         }
+        self.combined.add(key, delta);
+    }
+
+    /// Records that all dead letters have been [retried](Self::retry_dead_letter), so that none of them is bare.
+    pub fn end_bare_letters(&mut self) {
+        self.checkpoint.bare_letters_from = None;
     }
 
     /// Whether the index is halted after this batch. If so, no more rows or changes can be added to the batch.
@@ -460,12 +476,13 @@ impl ProjectionBatch {
         self.checkpoint.first_expiry =
             Timestamp::earlier(self.checkpoint.first_expiry, self.expiries.first_added());
         let groups = self.combined.groups()?;
-        let entries = match self.combined.text_changes(&self.definition, self.halvings) {
-            Some(text) => text.writes(stored)?.into_iter().collect(),
-            None => self.combined.into_entries(),
-        };
+        let mut entries = Vec::new();
+        if let Some(text) = self.combined.text_changes(&self.definition, self.halvings) {
+            entries.extend(text.writes(stored)?);
+        }
+        entries.extend(self.combined.into_entries());
 
-        // The rows are in key order, so that the commit needn't sort them again.
+        // Except for gaps, the rows are in key order, so that the commit needn't sort them again.
         let mut writes = vec![TxnWrite::put(checkpoint_key(id), self.checkpoint.encode())];
         writes.extend(
             entries

@@ -144,8 +144,8 @@ impl IndexReader {
     /// # Errors
     ///
     /// `Corrupt` if the row is malformed, or if the count or the sum of its group overflows. `Invalid` if the
-    /// row lies outside the scan's range, or does not follow the previous row. The reader must not be used
-    /// any more after an error.
+    /// row lies outside the scan's range, or does not follow the previous row, or if an unsuitable value leaves
+    /// the filter in doubt. The reader must not be used any more after an error.
     pub fn push(&mut self, key: &Bytes, value: &[u8]) -> Result<ScanAction> {
         if self.is_full() {
             return Ok(ScanAction::Done);
@@ -291,7 +291,9 @@ impl IndexReader {
         if !self.plan.is_first_entry(&row.fields, &covering) {
             return Ok(ScanAction::Continue);
         }
-        if !self.plan.matches(&row.fields, &covering) {
+        // In the key of an entry, the user's key follows the last field.
+        let user_key = key.slice(row.ends[row.fields.len()]..);
+        if !self.plan.matches(&user_key, &row.fields, &covering)? {
             return Ok(ScanAction::Continue);
         }
 
@@ -304,10 +306,12 @@ impl IndexReader {
             fields.insert(field.name.clone(), original.to_json());
         }
 
-        // In the key of an entry, the user's key follows the last field.
-        let user_key_start = row.ends[row.fields.len()];
+        let lacks_covering = covering[..spec.covering.len()]
+            .iter()
+            .any(Datum::has_unknown_part);
         let item = EntryItem {
-            key: key.slice(user_key_start..),
+            key: user_key,
+            lacks_covering,
             fields,
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
             covering: named_fields(&spec.covering, &covering),
@@ -317,6 +321,10 @@ impl IndexReader {
             Direction::Forward => key_after(key),
             Direction::Reverse => key.clone(),
         };
+        if lacks_covering {
+            // The missing fields can be as large as a whole page, so this result is the last one.
+            self.plan.limit = self.item_count + 1;
+        }
         self.add(ResultItem::Entry(item), bound);
         Ok(if self.is_full() {
             ScanAction::Done
@@ -351,7 +359,8 @@ impl IndexReader {
         // In the key, the measure follows the fields in `on`.
         let measure_column = self.plan.definition.spec().on.len();
         let (totals, covering) = self.decode_value(value)?;
-        let is_match = self.plan.matches(&row.fields, &covering);
+        let user_key = &key[row.ends[row.fields.len()]..];
+        let is_match = self.plan.matches(user_key, &row.fields, &covering)?;
         // Rows with a null field are never duplicates of each other.
         let is_left_out = wants_duplicates && row.fields.contains(&Datum::Null);
 

@@ -175,7 +175,7 @@ impl Feature for IndexFeature {
                      drop, find, list",
                 )),
                 Request::IndexVersion(_) => Err(Error::invalid(
-                    "the index version request is empty: set one of query, reach_ts, progress, resume, \
+                    "the index version request is empty: set one of query, reach_ts, reach_latest, progress, resume, \
                      dead_letters_from, replay, dump, lookup",
                 )),
                 _ => Err(unknown_request(self.name())),
@@ -225,17 +225,13 @@ impl IndexFeature {
                 Reply::Lookup(unique::lookup(&self.store, id, lookup, deadline).await?)
             }
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
-            What::ReachTs(ts) => {
-                let status = self.projectors.reach(id, Timestamp(ts), deadline).await?;
-                Reply::Reached(v1::IndexReached {
-                    read_ts: status.checkpoint_ts.0,
-                    watermark: status.watermark.0,
-                    stored_watermark: status.stored_watermark.0,
-                })
+            What::ReachTs(ts) => Reply::Reached(self.reach(id, Timestamp(ts), deadline).await?),
+            What::ReachLatest(_) => {
+                Reply::Reached(self.reach(id, self.store.now().await?, deadline).await?)
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
-                // Without a halted row, only the duplicates in a unique index can have stopped the build.
+                // Without a halted row, only the existing rows of a unique index can have stopped the build.
                 let is_for_duplicates = resume.halted_key.is_empty();
                 self.projectors
                     .command(id, ProjectorCommand::Resume(resume), deadline)
@@ -260,6 +256,20 @@ impl IndexFeature {
                     .dead_letters(&from, LETTERS_IN_PAGE, ReadAt::Latest)
                     .await?,
             ),
+        })
+    }
+
+    async fn reach(
+        &self,
+        id: IndexVersionId,
+        ts: Timestamp,
+        deadline: Instant,
+    ) -> Result<v1::IndexReached> {
+        let status = self.projectors.reach(id, ts, deadline).await?;
+        Ok(v1::IndexReached {
+            read_ts: status.checkpoint_ts.0,
+            watermark: status.watermark.0,
+            stored_watermark: status.stored_watermark.0,
         })
     }
 

@@ -104,6 +104,7 @@ pub async fn index_version(
             What::Query(_)
             | What::Lookup(_)
             | What::ReachTs(_)
+            | What::ReachLatest(_)
             | What::Progress(_)
             | What::DeadLettersFrom(_)
             | What::Dump(_),

@@ -13,9 +13,9 @@ use crate::search::SearchDriver;
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan,
-    QueryText, ResultItem, ScanAction, ScannedRows, SearchReader, checkpoint_key,
-    dead_letter_range, plan,
+    ALLOW_INCOMPLETE, DeadLetter, EntryItem, GapReader, IndexCheckpoint, IndexReader, IndexState,
+    IndexVersionId, Query, QueryPlan, QueryText, ResultItem, ScanAction, ScannedRows, SearchReader,
+    checkpoint_key, dead_letter_range, gap_range, plan,
 };
 use kvorum_protocol::{v1, validate};
 use kvorum_types::codec::keyspace;
@@ -48,7 +48,7 @@ impl VersionReader<'_> {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the index can't answer the query. `TooOld` if the version was deleted, or if the timestamp of
+    /// `Invalid` if the index can't answer the query, or if the answer could be incomplete. `TooOld` if the version was deleted, or if the timestamp of
     /// the page token is too old. `Unavailable` while the index is being built. Errors from reads are passed on.
     pub async fn query(&self, request: v1::IndexQuery) -> Result<v1::IndexPage> {
         let query = Query::parse(&query_text(&request))?;
@@ -58,7 +58,7 @@ impl VersionReader<'_> {
             .definition(self.id, at, self.deadline)
             .await?
             .ok_or_else(|| self.deleted())?;
-        let plan = match plan(&definition, &query) {
+        let mut plan = match plan(&definition, &query) {
             Ok(plan) => plan,
             Err(error) => {
                 // The query may use a field that only a newer version of the index has. So if this version was deleted,
@@ -87,7 +87,17 @@ impl VersionReader<'_> {
         let first_dead_letter = self
             .first_dead_letter(&checkpoint, ReadAt::Snapshot(read_ts))
             .await?;
+        if request.allow_incomplete {
+            plan.allow_incomplete();
+        } else {
+            check_current(definition.name(), &checkpoint)?;
+        }
+        let has_gaps = checkpoint.dead_letters > 0 && !request.allow_incomplete;
+        let checked_plan = has_gaps.then(|| plan.clone());
         let page = self.page(plan, read_ts, watermark).await?;
+        if let Some(plan) = checked_plan {
+            self.check_gaps(&plan, &page, read_ts).await?;
+        }
         Ok(v1::IndexPage {
             watermark: watermark.0,
             read_ts: read_ts.0,
@@ -99,6 +109,33 @@ impl VersionReader<'_> {
             first_expiry_ts: checkpoint.first_expiry.map(|ts| ts.0),
             ..page
         })
+    }
+
+    /// Fails with `Invalid` if a row that can't be indexed could change a page.
+    async fn check_gaps(
+        &self,
+        plan: &QueryPlan,
+        page: &v1::IndexPage,
+        read_ts: Timestamp,
+    ) -> Result<()> {
+        let next_token = (!page.page_token.is_empty()).then_some(&page.page_token[..]);
+        let mut reader = GapReader::start(plan, next_token)?;
+        while let Some((range, max_rows)) = reader.next_scan() {
+            let at = ReadAt::Snapshot(read_ts);
+            let gaps = self
+                .store
+                .page(range, Direction::Forward, at, max_rows, self.deadline)
+                .await?;
+            let size_bytes = gaps.rows.iter().map(|(_, record)| record.value.len()).sum();
+            let rows = gaps
+                .rows
+                .into_iter()
+                .map(|(key, record)| (key, record.value));
+            self.store
+                .parse(size_bytes, || reader.push_page(rows, gaps.next))
+                .await?;
+        }
+        Ok(())
     }
 
     pub async fn first_dead_letter(
@@ -203,7 +240,7 @@ impl VersionReader<'_> {
         Error::new(ErrorKind::TooOld, message)
     }
 
-    /// Returns a page of the stored entries and groups of one index version.
+    /// Returns a page of the stored entries, groups and gaps of one index version.
     ///
     /// # Errors
     ///
@@ -219,11 +256,14 @@ impl VersionReader<'_> {
             rows(keyspace::INDEX_ENTRY).start,
             rows(keyspace::INDEX_GROUP).end,
         );
-        if !from.from.is_empty() {
-            // The keys in a dump lack their keyspace byte.
-            let from_key = Bytes::from([&[keyspace::INDEX], &from.from[..]].concat());
-            range.start = range.start.max(from_key);
+        // The keys in a dump lack their keyspace byte.
+        let from_key = Bytes::from([&[keyspace::INDEX], &from.from[..]].concat());
+        let gaps = gap_range(self.id);
+        let mut next_range = Some(gaps.start.clone());
+        if from_key >= gaps.start {
+            (range, next_range) = (gaps, None);
         }
+        range.start = range.start.max(from_key);
         let mut dump = v1::IndexDump {
             read_ts: read_ts.0,
             watermark: checkpoint.watermark.0,
@@ -248,7 +288,7 @@ impl VersionReader<'_> {
             value: record.value,
         };
         dump.rows = page.rows.into_iter().map(row).collect();
-        dump.next = page.next.map(|next| next.slice(1..));
+        dump.next = page.next.or(next_range).map(|next| next.slice(1..));
         Ok(dump)
     }
 
@@ -261,6 +301,7 @@ impl VersionReader<'_> {
         if let Some(reader) = SearchReader::start(&plan) {
             let driver = SearchDriver {
                 store: self.store,
+                plan: &plan,
                 reader,
                 read_ts,
                 watermark,
@@ -297,7 +338,15 @@ impl VersionReader<'_> {
             batch_rows = (rows.len() * 4).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
             next = reader.push_page(range, rows, rest)?;
             reader.check_cost(results.rows_read)?;
-            results.add(reader.take_items());
+            for item in reader.take_items() {
+                match item {
+                    ResultItem::Entry(mut entry) => {
+                        complete(self.store, reader.plan(), &mut entry, watermark).await?;
+                        results.push(Some(entry.key.clone()), &entry.to_json());
+                    }
+                    ResultItem::Group(group) => results.push(None, &group.to_json()),
+                }
+            }
             if next != ScanAction::Done && results.is_enough() && reader.has_progress() {
                 reader.stop();
                 break;
@@ -307,6 +356,43 @@ impl VersionReader<'_> {
         }
         Ok(results.into_page(reader.page_token(read_ts, watermark)))
     }
+}
+
+/// Fails if the index has halted, or can't tell yet which queries its dead letters affect.
+fn check_current(name: &str, checkpoint: &IndexCheckpoint) -> Result<()> {
+    if let Some(halted) = wire::halted(name, &checkpoint.state) {
+        return Err(Error::invalid(format!(
+            "index {name} is out of date: it has {halted}. Until then, you can {ALLOW_INCOMPLETE}"
+        )));
+    }
+    if checkpoint.bare_letters_from.is_some() {
+        return Err(Error::unavailable(format!(
+            "index {name} is examining its dead letters after an upgrade; try again, or see `kvorum index status {name}`"
+        )));
+    }
+    Ok(())
+}
+
+/// Adds the covering fields that the index doesn't store to a result, from its user row at the watermark.
+pub async fn complete(
+    store: &IndexStore,
+    plan: &QueryPlan,
+    entry: &mut EntryItem,
+    watermark: Timestamp,
+) -> Result<()> {
+    if !entry.lacks_covering {
+        return Ok(());
+    }
+    let client = store.client().await?;
+    let Some(value) = Box::pin(client.value_after_changes(&entry.key, watermark)).await? else {
+        return Err(Error::corrupt(format!(
+            "an index has an entry for the row {}, which doesn't exist: rebuild the index",
+            kvorum_types::quoted_key(&entry.key)
+        )));
+    };
+    store
+        .parse(value.len(), || plan.complete(entry, &value))
+        .await
 }
 
 /// The results of a page, and the work that they have cost.
@@ -324,15 +410,6 @@ impl PageResults {
             size_bytes: 0,
             rows_read: 0,
             began: Instant::now(),
-        }
-    }
-
-    fn add(&mut self, items: Vec<ResultItem>) {
-        for item in items {
-            match item {
-                ResultItem::Entry(entry) => self.push(Some(entry.key.clone()), &entry.to_json()),
-                ResultItem::Group(group) => self.push(None, &group.to_json()),
-            }
         }
     }
 

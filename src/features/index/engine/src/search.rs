@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-use crate::query::PageResults;
+use crate::query::{PageResults, complete};
 use crate::store::IndexStore;
-use kvorum_index_core::{SearchHit, SearchReader};
+use kvorum_index_core::{QueryPlan, SearchHit, SearchReader};
 use kvorum_protocol::v1;
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
@@ -25,6 +25,7 @@ enum SearchSize<'a> {
 /// Reads one page of a search.
 pub struct SearchDriver<'a> {
     pub store: &'a IndexStore,
+    pub plan: &'a QueryPlan,
     pub reader: SearchReader<'a>,
     pub read_ts: Timestamp,
     pub watermark: Timestamp,
@@ -48,7 +49,7 @@ impl<'a> SearchDriver<'a> {
             last = if self.reader.needs_highlights() {
                 self.move_with_excerpts(&mut hits, &mut results).await?
             } else {
-                move_plain(&mut hits, &mut results)
+                self.move_plain(&mut hits, &mut results).await?
             };
             if results.is_enough() {
                 break;
@@ -98,7 +99,7 @@ impl<'a> SearchDriver<'a> {
         store.parsing.run(|| self.reader.push(&stored)).await
     }
 
-    /// Like [`move_plain`], but adds an excerpt from its user row to each hit. The read of these rows is limited in size, so
+    /// Like [`move_plain`](Self::move_plain), but adds an excerpt from its user row to each hit. The read of these rows is limited in size, so
     /// it may cover only the first hits. The others stay in `hits` for the next call.
     async fn move_with_excerpts(
         &self,
@@ -122,9 +123,10 @@ impl<'a> SearchDriver<'a> {
                     .parse(row.value.len(), || {
                         self.reader.highlight(&mut hit, &row.value)
                     })
-                    .await?;
+                    .await;
                 tokio::task::yield_now().await;
             }
+            complete(self.store, self.plan, &mut hit.entry, self.watermark).await?;
             results.push(Some(hit.entry.key.clone()), &hit.to_json());
             last = Some(hit);
             if results.is_enough() {
@@ -133,20 +135,26 @@ impl<'a> SearchDriver<'a> {
         }
         Ok(last)
     }
-}
 
-/// Moves hits from the front of `hits` to the results, until those are large enough. Returns the last one that it has moved.
-fn move_plain(hits: &mut Vec<SearchHit>, results: &mut PageResults) -> Option<SearchHit> {
-    let mut last = None;
-    while !hits.is_empty() {
-        let hit = hits.remove(0);
-        results.push(Some(hit.entry.key.clone()), &hit.to_json());
-        last = Some(hit);
-        if results.is_enough() {
-            break;
+    /// Moves hits from the front of `hits` to the results, until those are large enough. Returns the last one that it has
+    /// moved.
+    async fn move_plain(
+        &self,
+        hits: &mut Vec<SearchHit>,
+        results: &mut PageResults,
+    ) -> Result<Option<SearchHit>> {
+        let mut last = None;
+        while !hits.is_empty() {
+            let mut hit = hits.remove(0);
+            complete(self.store, self.plan, &mut hit.entry, self.watermark).await?;
+            results.push(Some(hit.entry.key.clone()), &hit.to_json());
+            last = Some(hit);
+            if results.is_enough() {
+                break;
+            }
         }
+        Ok(last)
     }
-    last
 }
 
 async fn large_search_permit(store: &IndexStore, deadline: Instant) -> Result<SemaphorePermit<'_>> {

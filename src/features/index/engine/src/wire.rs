@@ -98,8 +98,8 @@ pub(super) fn halted(name: &str, state: &IndexState) -> Option<String> {
         at => format!("as written at {at}"),
     };
     Some(format!(
-        "halted at the row {} {when}: {reason}. Continue without this row (`kvorum index resume \
-         {name} --skip-row`), or without all such rows (`kvorum index rebuild {name} --on-error \
+        "halted at the row {} {when}: {reason}. Record this row as a dead letter (`kvorum index resume \
+         {name} --skip-row`), or all such rows (`kvorum index rebuild {name} --on-error \
          dead-letter`)",
         kvorum_types::quoted_key(key)
     ))

@@ -51,8 +51,8 @@ and _: --on '$[\"first-name\"]'.
 
 `$.tags[*]` indexes each element of a list. With `nocase`, strings that differ only in case are equal.
 
-A field that a row lacks counts as null, unless you specify `--missing skip`. Rows with a field that \
-can't be indexed are left out, and queries report their number; see --on-error for other policies.
+A field that a row lacks counts as null, unless you specify `--missing skip`. If a row has a field that \
+can't be indexed, the queries that it could change fail; see --on-error.
 
 In scripts that run repeatedly, use `create --if-changed --wait`.";
 
@@ -190,8 +190,8 @@ pub struct DefinitionArgs {
     /// [default: null; index rebuild keeps the current rule]
     #[arg(long, value_name = "RULE")]
     missing: Option<String>,
-    /// What to do with a row that can't be indexed: dead-letter (leave it out, record it, and report it in
-    /// queries) or halt (stop updating the index).
+    /// What to do with a row that can't be indexed: dead-letter (record it, and fail only the queries that it
+    /// could change) or halt (stop updating the index).
     /// [default: dead-letter; index rebuild keeps the current rule]
     #[arg(long, value_name = "RULE")]
     on_error: Option<String>,

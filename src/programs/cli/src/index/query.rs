@@ -36,8 +36,8 @@ the token of the next page (page_token). For a search, it also has the number of
 
 Numbers keep all of their digits, in conditions and in results.
 
-Rows that can't be indexed are missing from the results. Their number is reported in a warning on standard \
-error, and as \"dead_letters\" in JSON. Exit code 1: the index has halted, so the results are out of date.";
+A query fails if the index has halted, or if a row that can't be indexed could change its results. The error \
+names the row. With --allow-incomplete, exit code 1 means that the index has halted, so the results are out of date.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -86,6 +86,9 @@ pub struct Args {
     /// Don't wait for the index, so that the latest writes can be missing. `--level bounded` implies this.
     #[arg(long, conflicts_with = "at_least")]
     stale: bool,
+    /// Return results even if rows that can't be indexed could change them, or if the index has halted.
+    #[arg(long)]
+    allow_incomplete: bool,
     /// Also return the value of each row, as of the timestamp of the results.
     #[arg(long)]
     rows: bool,
@@ -136,6 +139,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         aggregates: args.aggregates.clone(),
         duplicates: args.duplicates,
         with_rows: args.rows,
+        allow_incomplete: args.allow_incomplete,
         explain: args.explain,
         page_token: page_token.into(),
         max_staleness_ms,
@@ -193,7 +197,7 @@ async fn print_pages(
             continue;
         }
 
-        print_summary(context, &args.name, &page, args.explain)?;
+        print_summary(context, args, &page)?;
         return Ok(if page.halted.is_some() {
             Exit::Negative
         } else {
@@ -244,12 +248,8 @@ fn part_texts(name: &str, part: Option<&JsonValue>) -> Vec<String> {
 }
 
 /// Prints warnings, the watermark and the token of the next page.
-fn print_summary(
-    context: &CliContext,
-    name: &str,
-    page: &QueryPage,
-    explain: bool,
-) -> Result<(), CliError> {
+fn print_summary(context: &CliContext, args: &Args, page: &QueryPage) -> Result<(), CliError> {
+    let name = &args.name;
     let next = page.next.as_ref().map(hex::encode);
     let first = page
         .first_dead_letter
@@ -267,13 +267,13 @@ fn print_summary(
                     page.watermark
                 ));
             }
-            if page.dead_letters > 0 {
+            if args.allow_incomplete && page.dead_letters > 0 {
                 output::note(format!(
                     "warning: {}",
                     dead_letters_text(name, page.dead_letters, first.as_ref())
                 ));
             }
-            if explain {
+            if args.explain {
                 output::note(format!(
                     "index version {}, watermark {}, read at {}",
                     page.version, page.watermark, page.read_ts

@@ -103,6 +103,7 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
         group_by: request.parameters.get("group_by").cloned(),
         limit: limit as u32,
         explain: true,
+        allow_incomplete: request.number("allow_incomplete", 0..=1, 0)? == 1,
         ..Default::default()
     };
 
@@ -110,7 +111,6 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
     let page = client
         .query(request.text("index"))
         .with_message(message)
-        .freshness(kvorum_client::Freshness::Latest)
         .page_token(request.page_token()?)
         .page()
         .await?;

@@ -135,6 +135,10 @@ async function consumersAndIndexes(page) {
   await row("Results", "customer/002").waitFor();
   assert.equal(await row("Results", '"Oslo"').count(), 20);
   assert.match(await group("Plan").innerText(), /Oslo/);
+  await field("Where").fill("city = null");
+  await button("Run query").click();
+  await page.getByRole("alert").filter({ hasText: "customer/imported" }).waitFor();
+  await field("Incomplete results").selectOption("Show");
   await text("1 row could not be indexed").waitFor();
   await page.getByRole("img", { name: /^Lag of by_city/ }).waitFor();
   await checkAccessibility(page);

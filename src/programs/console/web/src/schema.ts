@@ -103,6 +103,8 @@ export interface Endpoints {
       weights?: string;
       group_by?: string;
       aggregates?: string;
+      /** With 1, returns results even if the index has halted, or if rows that it can't index could change them. */
+      allow_incomplete?: number;
       /** From 1 to 200. The default is 50. */
       limit?: number;
       /** `next_page` of the last reply. */

@@ -429,7 +429,8 @@ class Client:
         group_by: str | Iterable[str] | None = None,
         aggregates: Iterable[Literal["count", "sum", "min", "max"]] = (),
         with_rows: bool = False,
-        freshness: Literal["own-writes", "latest", "stale"] = "own-writes",
+        freshness: Literal["own-writes", "latest", "stale"] = "latest",
+        allow_incomplete: bool = False,
         at_least: int = 0,
         page_size: int = 100,
     ) -> Query:
@@ -451,8 +452,10 @@ class Client:
             group_by: The fields to group by. With an empty list, all rows form one group.
             aggregates: The aggregates to return for each group.
             with_rows: Whether to return the value of each row, in `QueryItem.value`.
-            freshness: Indexes lag behind writes. The query waits for the acknowledged writes of this client
-                (`own-writes`), for those of all clients and processes (`latest`), or for none (`stale`).
+            freshness: Indexes lag behind writes. The query waits for the acknowledged writes of all clients
+                (`latest`), only for those of this client (`own-writes`), or for none (`stale`).
+            allow_incomplete: Whether to return results even if a row that can't be indexed could change them, or if
+                the index has halted. Otherwise, such a query raises an `InvalidError` that names the row.
             at_least: A commit timestamp, such as that of another process's write, for which the query also waits.
             page_size: The maximum number of items in a page, from 1 to 10,000. It doesn't limit the whole result.
 
@@ -470,6 +473,7 @@ class Client:
             "aggregates": _convert.strings(aggregates),
             "with_rows": with_rows,
             "freshness": freshness,
+            "allow_incomplete": allow_incomplete,
             "at_least": at_least,
             "page_size": page_size,
         }

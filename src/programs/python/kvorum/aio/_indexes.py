@@ -145,7 +145,7 @@ class Query:
     """A query of an index, from `Client.query`.
 
     Each iteration executes the query, and returns the items of all pages at one timestamp. It raises the errors of
-    `all`. If the index has dead letters, it issues an `IncompleteResultsWarning`.
+    `all`. With `allow_incomplete`, it issues an `IncompleteResultsWarning` if the index has halted or has dead letters.
     """
 
     def __init__(self, prepare: Callable[[], _native.Query]) -> None:
@@ -160,19 +160,19 @@ class Query:
         """Returns the items of all pages, read at one timestamp. The deadline applies to each page.
 
         Raises:
-            InvalidError: The index has halted, so its results could be arbitrarily old.
             Error: As for `page`.
         """
         return [item async for item in self]
 
     async def page(self, token: bytes | None = None) -> QueryPage:
-        """Returns a page of up to `page_size` items, even if the index has halted; see `QueryPage.halted`.
+        """Returns a page of up to `page_size` items.
 
         Args:
             token: The `next_token` of the previous page, or `None` for the first page.
 
         Raises:
             InvalidError: The query or the token is invalid, or the index doesn't exist or can't serve the query.
+                Without `allow_incomplete`, also if the index has halted, or a row that it can't index could change the page.
             UnavailableError: The index is still being built, or lacked the awaited writes at the deadline.
             TooOldError: The versions at the token's timestamp have been garbage-collected. Start at the first page.
         """

@@ -95,16 +95,30 @@ fn an_error_about_a_long_key_names_the_longest_field() {
 }
 
 #[test]
-fn covering_fields_that_are_too_long_are_rejected() {
+fn covering_fields_that_are_too_long_are_not_stored() {
     let index = definition(IndexKind::Value, &["$.a"], &["$.b", "$.c"], None);
-    let row = |length: usize| serde_json::json!({"a": "x", "b": 1, "c": "y".repeat(length)});
+    let stored_bytes = |length: usize| {
+        let row = serde_json::json!({"a": "x", "b": 1, "c": "y".repeat(length)}).to_string();
+        let delta = delta(&index, b"k", None, Some(row.as_bytes())).expect("indexed");
+        entries(delta)[0].1.as_ref().map(Bytes::len)
+    };
     // An entry's value consists of the format (1 byte), the field b (5 bytes), and the field c (its
     // characters and 3 bytes).
     let available_bytes = MAX_INDEX_COVERING_BYTES - 1 - 5 - 3;
-    assert!(put(&index, b"k", &row(available_bytes)).is_ok());
-    let error = put(&index, b"k", &row(available_bytes + 1)).expect_err("too long");
+    assert_eq!(
+        stored_bytes(available_bytes),
+        Some(MAX_INDEX_COVERING_BYTES)
+    );
+    assert_eq!(stored_bytes(available_bytes + 1), Some(1 + 5 + 3));
+}
+
+#[test]
+fn an_indexed_list_that_is_too_long_is_rejected() {
+    let index = definition(IndexKind::Value, &["$.a[*]"], &["$.b"], None);
+    let row = serde_json::json!({"a": vec!["y".repeat(100); 700], "b": 1});
+    let error = put(&index, b"k", &row).expect_err("too long");
     assert!(
-        error.contains("field c") && error.contains("65536"),
+        error.contains("field a") && error.contains("65536"),
         "{error}"
     );
 }

@@ -9,3 +9,4 @@ mod queries;
 mod scripts;
 mod store;
 mod text;
+mod unsuitable;

@@ -260,6 +260,59 @@ proptest! {
     }
 
     #[test]
+    fn bare_dead_letters_are_completed_once(
+        definition in definition(),
+        (first, history) in histories(),
+        rows_per_batch in 1..4_usize,
+    ) {
+        // Format version 1 has also left out the rows with unsuitable covering fields, so any row can have a bare letter.
+        let definition = with_policy(&definition, RowErrorPolicy::DeadLetter);
+        let (events, rows) = inputs(&first, &history);
+        let mut world = World { definition: definition.clone(), stored: Rows::new() };
+        let mut bare = invalid_rows(&definition, &first);
+        bare.extend(first.keys().step_by(3).cloned());
+        bare.sort();
+        bare.dedup();
+        let mut indexed = first.clone();
+        indexed.retain(|key, _| !bare.contains(key));
+        world.stored = scanned(&definition, &indexed).expect("no errors");
+        let id = definition.version_id();
+        let letter = codec::encode(&DeadLetter { commit_ts: SCANNED_AT, reason: String::new() });
+        for key in &bare {
+            world.stored.insert([&dead_letter_range(id).start[..], key].concat().into(), letter.clone().into());
+        }
+        let checkpoint = IndexCheckpoint {
+            cursor: cursor(first.len() + 1),
+            watermark: SCANNED_AT,
+            state: IndexState::Ready,
+            dead_letters: bare.len() as u64,
+            bare_letters_from: Some(Bytes::new()),
+            ..IndexCheckpoint::default()
+        };
+        world.stored.insert(checkpoint_key(id), checkpoint.encode());
+
+        // The second round is an operator's replay.
+        for keys in [bare, invalid_rows(&definition, &first)] {
+            for keys in keys.chunks(rows_per_batch) {
+                let mut batch = ProjectionBatch::new(definition.clone(), world.checkpoint());
+                for key in keys {
+                    batch.retry_dead_letter(key, first.get(key));
+                }
+                world.write(batch).expect("no errors");
+            }
+            let mut batch = ProjectionBatch::new(definition.clone(), world.checkpoint());
+            batch.end_bare_letters();
+            world.write(batch).expect("no errors");
+        }
+        world.run(&events, &[]).expect("no errors");
+        let checkpoint = world.checkpoint();
+        let (index, dead) = world.split();
+        prop_assert_eq!(index, scanned(&definition, &rows).expect("no errors"));
+        prop_assert_eq!(checkpoint.dead_letters, dead.len() as u64);
+        prop_assert_eq!(dead.into_keys().collect::<Vec<_>>(), invalid_rows(&definition, &rows));
+    }
+
+    #[test]
     fn an_index_halts_right_before_the_input_with_the_error(
         definition in definition(),
         (first, history) in histories(),
@@ -419,8 +472,8 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
     let (writes, done) = batch.into_writes(&BTreeMap::new()).expect("all changes");
     assert_eq!(
         (writes.len(), done.dead_letters, done.watermark),
-        (5, 3, Timestamp(5)),
-        "one entry and three dead letters"
+        (8, 3, Timestamp(5)),
+        "the checkpoint, one entry, and three dead letters with their gaps"
     );
     assert!(done.state == IndexState::Ready && done.skip_keys.is_empty());
 }

@@ -135,7 +135,14 @@ fn read(
         row.measure = Some(measure);
     }
     for field in &spec.covering {
-        row.covering.push(get(field).ok()?.unwrap_or(Datum::Null));
+        // An unsuitable covering field is returned as it is. In a value that is not JSON, it is null.
+        let unsuitable = |()| {
+            let member = field.source.to_string().replace("$.", "");
+            let found = value.as_ref().map_or(&Value::Null, |value| &value[member]);
+            Some(Datum::Unsuitable(found.to_string()))
+        };
+        row.covering
+            .push(get(field).unwrap_or_else(unsuitable).unwrap_or(Datum::Null));
     }
     Some(row)
 }
@@ -222,6 +229,7 @@ fn expected_results(store: &Store, query: &Query, reversed: bool) -> Vec<ResultI
             fields: object(spec.on.iter().zip(&row.on)),
             measure: row.measure.as_ref().map(Datum::to_json),
             covering: object(spec.covering.iter().zip(&row.covering)),
+            lacks_covering: false,
         };
         return rows
             .iter()
@@ -499,12 +507,13 @@ fn filled(definition: IndexDefinition, rows: Vec<(Bytes, Bytes)>) -> Store {
     store
 }
 
-/// Reads all pages of a query. Each page ends after at most `max_rows` index rows.
+/// Reads all pages of a query, and allows them to be incomplete. Each page ends after at most `max_rows` index rows.
 fn all_pages(store: &Store, query: &Query, max_rows: usize) -> Vec<ResultItem> {
     let mut query = query.clone();
     let mut items = Vec::new();
     for page_number in 0..1000 {
-        let plan = plan(&store.definition, &query).expect("every page can be planned");
+        let mut plan = plan(&store.definition, &query).expect("every page can be planned");
+        plan.allow_incomplete();
         assert_eq!(
             plan.snapshot(),
             (page_number > 0).then_some((READ_TS, WATERMARK))

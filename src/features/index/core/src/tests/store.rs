@@ -6,8 +6,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::{
-    CombinedDeltas, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError,
-    ScanAction, from_scan, plan,
+    CombinedDeltas, GapReader, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem,
+    RowError, ScanAction, ScannedRows, SearchReader, from_scan, plan,
 };
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 
@@ -141,6 +141,51 @@ impl Store {
         }
         page.token = reader.page_token(READ_TS, WATERMARK);
         page
+    }
+
+    /// Reads a page as a node does, including its gaps. Returns the number of gaps that were read.
+    pub(super) fn checked_page(&self, query: &Query) -> Result<(Page, usize)> {
+        let plan = plan(&self.definition, query)?;
+        let mut page = Page {
+            items: Vec::new(),
+            token: None,
+            examined: 0,
+        };
+        if let Some(mut reader) = SearchReader::start(&plan) {
+            while !reader.is_done() {
+                let hits = reader.push(&self.values(&reader.keys()))?;
+                page.items
+                    .extend(hits.into_iter().map(|hit| ResultItem::Entry(hit.entry)));
+            }
+        } else {
+            let (mut reader, mut next) = IndexReader::start(plan.clone());
+            while let ScanAction::SeekTo(range) = next {
+                let scanned = ScannedRows::new(&plan, self.scan(&range, plan.direction()), None)?;
+                let (shared, rest) = (self.values(&scanned.shared_keys()), scanned.rest.clone());
+                next = reader.push_page(range, scanned.resolve(&shared)?, rest)?;
+            }
+            page.items = reader.take_items();
+            page.token = reader.page_token(READ_TS, WATERMARK);
+        }
+        for item in &mut page.items {
+            if let ResultItem::Entry(entry) = item
+                && entry.lacks_covering
+            {
+                let value = &self.users[&entry.key];
+                plan.complete(entry, value)?;
+            }
+        }
+
+        let mut gaps = GapReader::start(&plan, page.token.as_deref())?;
+        let mut gaps_read = 0;
+        while let Some((range, max_rows)) = gaps.next_scan() {
+            let mut rows = self.scan(&range, Direction::Forward);
+            let rest = rows.get(max_rows).map(|(key, _)| key.clone());
+            rows.truncate(max_rows);
+            gaps_read += rows.len();
+            gaps.push_page(rows, rest)?;
+        }
+        Ok((page, gaps_read))
     }
 
     /// Reads a page, and ends it after `max_rows` index rows even if it is not full.

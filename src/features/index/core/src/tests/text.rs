@@ -65,7 +65,7 @@ fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
         if reader.needs_highlights() {
             for hit in &mut hits {
                 let value = &store.users[&hit.entry.key];
-                reader.highlight(hit, value)?;
+                reader.highlight(hit, value);
             }
         }
         assert!(hits.len() <= query.limit);

@@ -22,6 +22,7 @@
 //! [Introduction to Information Retrieval]: https://nlp.stanford.edu/IR-book/
 
 mod encoding;
+mod gap_words;
 mod highlight;
 mod manifest;
 mod matching;
@@ -33,6 +34,7 @@ mod update;
 mod verify;
 mod words;
 
+pub(crate) use gap_words::{GapWords, add_texts};
 pub use manifest::{manifest_key, text_format_mismatch};
 pub(crate) use plan::SearchPlan;
 pub use search::{SearchHit, SearchReader};

@@ -26,7 +26,7 @@ use super::words::Analyser;
 use crate::items::{EntryItem, named_fields};
 use crate::page_token::PageToken;
 use crate::plan::QueryPlan;
-use crate::{FilterExpr, extract, layout};
+use crate::{Datum, FilterExpr, extract, layout};
 use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Result, Timestamp};
 
@@ -408,7 +408,7 @@ impl<'p> SearchReader<'p> {
             for document in in_page {
                 let stored = find_document(&page, document.offset)?;
                 let covering = layout::read_entry_value(view.definition, stored.covering)?;
-                if self.plan.matches(&[], &covering) {
+                if self.plan.matches(stored.key, &[], &covering)? {
                     kept.push(*document);
                 }
             }
@@ -463,6 +463,7 @@ impl<'p> SearchReader<'p> {
             let entry = EntryItem {
                 key: Bytes::copy_from_slice(document.key),
                 covering: named_fields(&definition.spec().covering, &covering),
+                lacks_covering: covering.iter().any(Datum::has_unknown_part),
                 ..EntryItem::default()
             };
             let is_last = self.ranked.is_empty() && !self.has_next_page;
@@ -495,10 +496,10 @@ impl<'p> SearchReader<'p> {
         self.search.highlight_words > 0
     }
 
-    /// Adds the excerpts to a hit. `value` is its user row at the watermark. Fails if that can't be indexed.
-    pub fn highlight(&self, hit: &mut SearchHit, value: &[u8]) -> Result<()> {
+    /// Adds the excerpts to a hit. `value` is its user row at the watermark.
+    pub fn highlight(&self, hit: &mut SearchHit, value: &[u8]) {
         let definition = &self.plan.definition;
-        let texts_by_field = extract::texts(definition, &hit.entry.key, value)?;
+        let texts_by_field = extract::texts(definition, &hit.entry.key, value);
         let mut highlights = JsonObject::new();
         for (field, texts) in definition.spec().on.iter().zip(texts_by_field) {
             if let Some(html) = excerpt(Analyser::of(definition), self.search, &texts) {
@@ -506,7 +507,6 @@ impl<'p> SearchReader<'p> {
             }
         }
         hit.highlights = Some(highlights);
-        Ok(())
     }
 
     /// Returns the token for the page that begins after a hit, or `None` if there are no further hits.

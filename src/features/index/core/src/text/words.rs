@@ -100,7 +100,7 @@ impl Analyser {
     }
 
     /// Calls `visit` with the byte range and the normalised form of each word.
-    fn for_each_word(self, text: &str, mut visit: impl FnMut(Range<usize>, &str)) {
+    pub(super) fn for_each_word(self, text: &str, mut visit: impl FnMut(Range<usize>, &str)) {
         let mut end = 0;
         let mut lower = String::new();
         while let Some(skipped) = text[end..].find(is_in_word) {

@@ -12,6 +12,7 @@
 //!
 //! An outdated owner row is harmless, so deletions of all kinds need not know about indexes. All keys are internal keys.
 
+mod state;
 #[cfg(test)]
 mod tests;
 
@@ -19,91 +20,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
 use itertools::Itertools;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::json::JsonDocument;
+use super::extract::MAX_LONG_KEYS;
+use super::json::{JsonDocument, looks_structured};
+use super::row::UserRow;
 use super::{
-    Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout,
+    Datum, Field, FilterCondition, IndexDefinition, IndexKind, IndexVersionId, Predicate, RowError,
+    coverage, layout, lists, unsuitable,
 };
 use kvorum_definitions::index::limits::MAX_LOOKUP_VALUE_BYTES;
-use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
+use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, INDEX_OWNER, index_prefix};
 use kvorum_types::json::JsonValue;
 use kvorum_types::{Error, KeyRange, TxnPart, TxnWrite};
 
 pub use kvorum_definitions::index::{recovery_marker_key, unique_constraint};
+pub use state::{DuplicateKeys, FoundDuplicates, UniqueState, Violations};
 
 const MAX_SHOWN_CHARS: usize = 100;
-const MAX_NAMED_DUPLICATES: usize = 10;
-
-/// The state of a unique index. Writes are checked as soon as this row exists, and until it has ended.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum UniqueState {
-    /// The existing rows receive their owner rows.
-    Scanning {
-        /// The first key that has not been scanned.
-        next: Bytes,
-        /// The duplicates before `next`.
-        found: FoundDuplicates,
-    },
-    /// The scan has found duplicates. It is repeated when the named ones have been corrected.
-    Blocked(FoundDuplicates),
-    /// There are no duplicates, and each row owns its value.
-    Complete {
-        /// The number of changed rows in the index's checkpoint at which outdated owner rows are deleted next.
-        sweep_at_changes: u64,
-    },
-    /// The version is being deleted.
-    Ended,
-}
-
-kvorum_types::stored!(UniqueState);
-
-impl UniqueState {
-    /// Returns the key of the state of an index version.
-    pub fn key((id, version): IndexVersionId) -> Bytes {
-        index_prefix(id, version, INDEX_UNIQUE_STATE).freeze()
-    }
-
-    /// Returns the index version in a [`key`](Self::key).
-    pub fn parse_key(key: &[u8]) -> Option<IndexVersionId> {
-        let (id, rest) = key.get(1..)?.split_first_chunk()?;
-        Some((
-            u64::from_be_bytes(*id),
-            u32::from_be_bytes(*rest.first_chunk()?),
-        ))
-    }
-}
-
-/// Two keys with the same value.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DuplicateKeys {
-    /// The key that can't have the value.
-    pub key: Bytes,
-    /// The key that has it.
-    pub owner: Bytes,
-    /// The [owner row](UniqueValue::owner_row) of the value.
-    pub row: Bytes,
-}
-
-/// The duplicates that a scan has found.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FoundDuplicates {
-    /// The number of rows whose value belongs to another row.
-    pub count: u64,
-    /// The first ten of them.
-    pub named: Vec<DuplicateKeys>,
-}
-
-impl FoundDuplicates {
-    /// Counts more duplicates.
-    pub fn record(&mut self, more: Vec<DuplicateKeys>) {
-        self.count += more.len() as u64;
-        self.named.extend(more);
-        self.named.truncate(MAX_NAMED_DUPLICATES);
-    }
-}
 
 /// The size of the hash at the end of an owner row's key.
 pub const VALUE_HASH_BYTES: usize = 16;
@@ -134,10 +69,10 @@ impl<'d> UniqueValue<'d> {
         key: &[u8],
         value: &[u8],
     ) -> Result<Vec<Self>, RowError> {
-        let Some(key) = key.strip_prefix(&[keyspace::USER]) else {
+        let Some(row) = covered_row(definition, key, value) else {
             return Ok(Vec::new());
         };
-        match extract::unique_fields(definition, key, value) {
+        match checked_values(&row) {
             Ok(values) => Ok(values
                 .into_iter()
                 .map(|fields| Self { definition, fields })
@@ -145,6 +80,42 @@ impl<'d> UniqueValue<'d> {
             Err(error) if looks_structured(value) => Err(error),
             Err(_) => Ok(Vec::new()),
         }
+    }
+
+    /// Returns the values of a row that is already stored, and so can no longer be rejected. If [`of`](Self::of) fails for
+    /// it, returns that error too, with the values in the row's suitable parts.
+    pub fn of_stored(
+        definition: &'d IndexDefinition,
+        key: &[u8],
+        value: &[u8],
+    ) -> (Vec<Self>, Option<RowError>) {
+        match Self::of(definition, key, value) {
+            Ok(values) => (values, None),
+            Err(error) => {
+                let row = covered_row(definition, key, value);
+                let values = row.iter().flat_map(suitable_values);
+                let values = values.map(|fields| Self { definition, fields });
+                (values.collect(), Some(error))
+            }
+        }
+    }
+
+    /// Whether a stored row has this value, or could be meant to have it.
+    pub fn may_be_in(&self, key: &[u8], value: &[u8]) -> bool {
+        let Some(row) = covered_row(self.definition, key, value) else {
+            return false;
+        };
+        let may_equal = |(field, wanted): (&Field, &Datum)| {
+            let equality = FilterCondition {
+                field: field.name.clone(),
+                predicate: Predicate::one_of([wanted.clone()]),
+                is_negated: false,
+            };
+            unsuitable::meets(field, &equality, &field.comparable(&row.stored(field)))
+                != Some(false)
+        };
+        let on = &self.definition.spec().on;
+        row.is_selected() != Ok(false) && on.iter().zip(&self.fields).all(may_equal)
     }
 
     /// Parses the value of a lookup: a JSON scalar, or an array with one for each field.
@@ -196,9 +167,7 @@ impl<'d> UniqueValue<'d> {
 
     /// Whether a row has this value. Compares the fields, so that a collision of hashes can't return a wrong row.
     pub fn is_in(&self, key: &[u8], value: &[u8]) -> bool {
-        let Ok(row_values) = Self::of(self.definition, key, value) else {
-            return false;
-        };
+        let (row_values, _) = Self::of_stored(self.definition, key, value);
         row_values.iter().any(|other| other.fields == self.fields)
     }
 
@@ -236,11 +205,70 @@ impl<'d> UniqueValue<'d> {
     }
 }
 
-/// Whether a value begins like a JSON object or array.
-fn looks_structured(value: &[u8]) -> bool {
-    let byte_order_mark = "\u{feff}".as_bytes();
-    let text = value.strip_prefix(byte_order_mark).unwrap_or(value);
-    matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
+/// Returns the user row with an internal key, if the index covers it.
+fn covered_row<'r>(
+    definition: &'r IndexDefinition,
+    key: &'r [u8],
+    value: &'r [u8],
+) -> Option<UserRow<'r>> {
+    UserRow::new(definition, key.strip_prefix(&[keyspace::USER])?, value)
+}
+
+/// Returns the distinct, comparable values of the fields in `on`, except those with a missing or null field. Fails if a
+/// field is unsuitable.
+fn checked_values(row: &UserRow<'_>) -> Result<Vec<Vec<Datum>>, RowError> {
+    if !row.is_strictly_selected()? {
+        return Ok(Vec::new());
+    }
+    let mut fields = Vec::new();
+    for field in &row.definition.spec().on {
+        match row.suitable(field)? {
+            Some(datum) => fields.push(datum),
+            None => return Ok(Vec::new()),
+        }
+    }
+
+    let mut values = Vec::new();
+    for key_fields in lists::key_fields(row.definition, fields) {
+        check_size(row, &key_fields)?;
+        if !key_fields.contains(&Datum::Null) {
+            values.push(key_fields);
+        }
+    }
+    Ok(values)
+}
+
+/// Like [`checked_values`], but leaves out the values with an unsuitable part.
+fn suitable_values(row: &UserRow<'_>) -> Vec<Vec<Datum>> {
+    let on = &row.definition.spec().on;
+    let fields = on.iter().map(|field| row.stored(field)).collect_vec();
+    let is_unsuitable =
+        |(field, datum): (&Field, &Datum)| !field.is_list() && datum.unsuitable_json().is_some();
+    if row.is_selected() == Ok(false) || on.iter().zip(&fields).any(is_unsuitable) {
+        return Vec::new();
+    }
+
+    let mut values = Vec::new();
+    let mut long_keys = 0;
+    for key_fields in lists::key_fields(row.definition, fields) {
+        if check_size(row, &key_fields).is_err() {
+            long_keys += 1;
+        } else if !key_fields.contains(&Datum::Null) {
+            values.push(key_fields);
+        }
+        if long_keys > MAX_LONG_KEYS {
+            break;
+        }
+    }
+    values
+}
+
+/// Limits the size of a value in an index on a list, whose other fields are repeated for each element.
+fn check_size(row: &UserRow<'_>, fields: &[Datum]) -> Result<(), RowError> {
+    if row.definition.list_column().is_some() {
+        row.index_key(INDEX_ENTRY, fields, row.key)?;
+    }
+    Ok(())
 }
 
 /// Returns the comparable form of one field in a lookup, or the reason why no row can own it.

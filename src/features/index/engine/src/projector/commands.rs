@@ -1,6 +1,6 @@
 //! The commands with which an operator handles rows that can't be indexed.
 //!
-//! Such a row either *halts* the index, or is left out and recorded as a *dead letter*. The commands run in the
+//! Such a row either *halts* the index, or is recorded as a *dead letter*. The commands run in the
 //! *projector*, the task that updates the index.
 
 use bytes::Bytes;
@@ -91,6 +91,26 @@ impl Projector {
         self.write(current, batch).await
     }
 
+    /// Retries the [bare](kvorum_index_core::IndexCheckpoint::bare_letters_from) dead letters. Returns false if that is
+    /// impossible, because the rows have no common timestamp, or their versions at the watermark are gone.
+    pub(super) async fn replay_bare_letters(
+        &self,
+        current: &mut CurrentCheckpoint,
+    ) -> Result<bool, StopReason> {
+        let checkpoint = &current.checkpoint;
+        if checkpoint.is_scanning() || matches!(checkpoint.state, IndexState::Partial { .. }) {
+            return Ok(false);
+        }
+        match self.replay(current).await {
+            Err(StopReason::Failed(error)) if error.kind == ErrorKind::TooOld => return Ok(false),
+            replayed => replayed?,
+        }
+        let mut batch = self.new_batch(current);
+        batch.end_bare_letters();
+        self.write(current, batch).await?;
+        Ok(true)
+    }
+
     /// Retries the rows that could not be indexed (dead letters), with their values at the watermark.
     async fn replay(&self, current: &mut CurrentCheckpoint) -> Result<(), StopReason> {
         if current.checkpoint.is_scanning() {
@@ -104,7 +124,9 @@ impl Projector {
 
         let mut range = dead_letter_range(self.definition.version_id());
         let prefix_bytes = range.start.len();
-        let at = ReadAt::Snapshot(current.commit_ts);
+        if let Some(from) = &current.checkpoint.bare_letters_from {
+            range.start = [&range.start[..], from].concat().into();
+        }
         loop {
             let deadline = Instant::now() + WRITE_TIMEOUT;
             let page = self
@@ -112,7 +134,7 @@ impl Projector {
                 .page(
                     range.clone(),
                     Direction::Forward,
-                    at,
+                    ReadAt::Latest,
                     REPLAY_PAGE_ROWS,
                     deadline,
                 )

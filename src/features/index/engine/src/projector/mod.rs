@@ -67,10 +67,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const TRUNCATED: &str = "the changelog no longer contains the changes that the index needs next, or one \
                          deletion has too many: the index is rebuilt \
-                         as soon as no other version of it is being built or held; until then, queries return the \
-                         data as of its watermark";
+                         as soon as no other version of it is being built or held; until then, only stale \
+                         queries succeed";
 const OTHER_TEXT_FORMAT: &str = "the index was built with other rules for words: it is rebuilt as soon as no other \
                                  version of it is being built or held; until then, searches fail";
+const BARE_LETTERS: &str = "the index can't examine the rows of its dead letters after an upgrade: it is rebuilt as soon as no \
+                            other version of it is being built or held; until then, queries fail";
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -154,6 +156,14 @@ impl Projector {
         self.publish_status(&current);
         if let Some(mismatch) = self.text_format_mismatch().await? {
             self.restart(&mismatch, OTHER_TEXT_FORMAT).await;
+            return Ok(());
+        }
+
+        if current.checkpoint.bare_letters_from.is_some()
+            && !self.replay_bare_letters(&mut current).await?
+        {
+            self.restart("an earlier release has left out rows", BARE_LETTERS)
+                .await;
             return Ok(());
         }
 

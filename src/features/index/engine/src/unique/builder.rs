@@ -4,8 +4,9 @@
 //! | --- | --- |
 //! | none | Announce the constraint, and store `Scanning`. |
 //! | `Scanning` | Enforce the constraint. Then scan page by page, and store `Blocked` or `Complete` at the end. |
-//! | `Blocked` | Wait until the duplicates have been corrected, and store `Scanning` again. |
+//! | `Blocked` | Wait until the duplicates and the refused rows have been corrected, and store `Scanning` again. |
 //! | `Complete` | Report to the catalogue that the index is built. Then sweep from time to time. |
+//! | `Unverified` | Look for refused rows among the dead letters. Store `Scanning` if there is one, and otherwise `Complete`. |
 //!
 //! The *constraint* subjects writes of the indexed keys to the check for duplicates. Each value has an *owner row*,
 //! which names the key that has it. The *scan* writes these for the existing rows. A *sweep* deletes those whose key no
@@ -23,16 +24,17 @@ use bytes::Bytes;
 use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
-use super::snapshot::{UniqueSnapshot, read_state};
+use super::snapshot::{UniqueSnapshot, has_all_dead_letters, read_state, read_stored_state};
+use super::violations;
 use crate::store::IndexStore;
 use crate::wire::version_ref;
 use kvorum_client::Client;
 use kvorum_index_core::{
-    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId,
-    UniqueState, ValuesByKey, checkpoint_key, definition_key, unique_constraint,
+    IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId, UniqueState,
+    ValuesByKey, Violations, checkpoint_key, dead_letter_range, definition_key,
+    recovery_marker_key, unique_constraint,
 };
 use kvorum_pacing::Backoff;
-use kvorum_protocol::convert::printable_internal;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_shard::ScanPage;
@@ -61,6 +63,8 @@ pub struct UniqueIndexBuilder {
     is_reported: bool,
     /// `None` between two sweeps.
     sweep: Option<SweepProgress>,
+    /// The dead letters that the state `Unverified` has yet to examine. No refused row can be written meanwhile.
+    unverified: KeyRange,
 }
 
 #[derive(Clone)]
@@ -83,6 +87,7 @@ impl UniqueIndexBuilder {
             is_enforced: false,
             is_reported: false,
             sweep: None,
+            unverified: dead_letter_range(id),
         }
     }
 
@@ -120,10 +125,10 @@ impl UniqueIndexBuilder {
         };
         let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
 
-        match read_state(&store, self.id, snapshot.at, snapshot.deadline).await? {
+        match read_stored_state(&store, self.id, snapshot.at, snapshot.deadline).await? {
             None => {
                 self.set_constraint(ConstraintStage::Announced).await;
-                self.begin_scan(snapshot).await?;
+                self.begin_scan(snapshot, TxnPart::default()).await?;
             }
             // This is a step of its own, because the scan needs a snapshot from after it.
             Some(UniqueState::Scanning { .. }) if !self.is_enforced => {
@@ -131,14 +136,14 @@ impl UniqueIndexBuilder {
                 self.is_enforced = true;
             }
             Some(UniqueState::Scanning { next, found }) => self.scan(snapshot, next, found).await?,
-            Some(UniqueState::Blocked(duplicates)) => {
-                if !remaining_duplicates(snapshot, &duplicates)
-                    .await?
-                    .is_empty()
-                {
+            Some(UniqueState::Blocked(found)) => {
+                if violations::remaining(snapshot, &found).await?.is_some() {
                     return Ok(BLOCKED_WAIT);
                 }
-                self.begin_scan(snapshot).await?;
+                self.begin_scan(snapshot, TxnPart::default()).await?;
+            }
+            Some(UniqueState::Unverified { sweep_at_changes }) => {
+                self.verify(snapshot, &checkpoint, sweep_at_changes).await?;
             }
             Some(UniqueState::Complete { sweep_at_changes }) => {
                 return self.maintain(snapshot, &checkpoint, sweep_at_changes).await;
@@ -186,11 +191,43 @@ impl UniqueIndexBuilder {
         keyspace::user_range(&self.definition.spec().keys())
     }
 
-    async fn begin_scan(&self, snapshot: &UniqueSnapshot<'_>) -> Result<()> {
+    /// Commits `part` with the state at the start of a scan.
+    async fn begin_scan(&self, snapshot: &UniqueSnapshot<'_>, part: TxnPart) -> Result<()> {
         let state = UniqueState::Scanning {
-            next: self.indexed_keys().start,
-            found: FoundDuplicates::default(),
+            next: Bytes::new(),
+            found: Violations::default(),
         };
+        self.commit(snapshot, part, Some(state)).await
+    }
+
+    /// Does a step in the state `Unverified`: examines the rows of one page of dead letters.
+    async fn verify(
+        &mut self,
+        snapshot: &UniqueSnapshot<'_>,
+        checkpoint: &IndexCheckpoint,
+        sweep_at_changes: u64,
+    ) -> Result<()> {
+        let page = self.page(snapshot, self.unverified.clone()).await?;
+        let keys = page
+            .rows
+            .iter()
+            .map(|(letter, _)| keyspace::user_key(&letter[keyspace::INDEX_HEADER_BYTES..]))
+            .collect_vec();
+        if !has_all_dead_letters(checkpoint) || violations::is_any_refused(snapshot, &keys).await? {
+            // Applications may rely on a version that the projector has built, so its writes wait for the scan.
+            let mut part = TxnPart::default();
+            if !checkpoint.is_scanning() {
+                let marker = TxnWrite::put(recovery_marker_key(self.id), Bytes::new());
+                part.writes.push(marker);
+            }
+            return self.begin_scan(snapshot, part).await;
+        }
+
+        if let Some(next) = page.next {
+            self.unverified.start = next;
+            return Ok(());
+        }
+        let state = UniqueState::Complete { sweep_at_changes };
         self.commit(snapshot, TxnPart::default(), Some(state)).await
     }
 
@@ -216,11 +253,11 @@ impl UniqueIndexBuilder {
         &self,
         snapshot: &UniqueSnapshot<'_>,
         next: Bytes,
-        mut found: FoundDuplicates,
+        mut found: Violations,
     ) -> Result<()> {
-        let mut page = self
-            .page(snapshot, KeyRange::new(next, self.indexed_keys().end))
-            .await?;
+        let mut range = self.indexed_keys();
+        range.start = range.start.max(next);
+        let mut page = self.page(snapshot, range).await?;
         let mut values = ValuesByKey::new();
         let mut value_count = 0;
         for (key, record) in page.rows {
@@ -229,7 +266,10 @@ impl UniqueIndexBuilder {
                 page.next = Some(key);
                 break;
             }
-            let owner_rows = snapshot.owner_rows(&key, Some(record.value)).await;
+            let (owner_rows, refusal) = snapshot.examine(&key, Some(record.value)).await;
+            if refusal.is_some() {
+                found.record_refused(key.clone());
+            }
             value_count += owner_rows.len();
             values.insert(key, owner_rows);
         }
@@ -239,11 +279,11 @@ impl UniqueIndexBuilder {
         if let Some(write) = part.writes.first() {
             self.store.check_space(write.key()).await?;
         }
-        found.record(duplicates);
+        found.duplicates.record(duplicates);
 
         let state = match page.next {
             Some(next) => UniqueState::Scanning { next, found },
-            None if found.count > 0 => UniqueState::Blocked(found),
+            None if !found.is_empty() => UniqueState::Blocked(found),
             None => UniqueState::Complete {
                 sweep_at_changes: MIN_CHANGES_PER_SWEEP,
             },
@@ -370,31 +410,6 @@ fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
     TxnWrite::put(UniqueState::key(id), codec::encode(state).into())
 }
 
-/// Describes the duplicates that still exist. Checks only `found.named`, the first few that the scan has found.
-async fn remaining_duplicates(
-    snapshot: &UniqueSnapshot<'_>,
-    found: &FoundDuplicates,
-) -> Result<Vec<String>> {
-    let mut texts = Vec::new();
-    for duplicate in &found.named {
-        let owner = &duplicate.owner;
-        let key = &duplicate.key;
-        if !snapshot.has_value(owner, &duplicate.row).await? {
-            continue;
-        }
-        let stored = snapshot.get(key).await?;
-        if let Some(value) = snapshot.duplicate_value(duplicate, stored).await {
-            let value = value.describe();
-            texts.push(format!(
-                "{} and {} have {value}",
-                printable_internal(owner),
-                printable_internal(key)
-            ));
-        }
-    }
-    Ok(texts)
-}
-
 async fn unique_definition(
     store: &IndexStore,
     id: IndexVersionId,
@@ -405,7 +420,7 @@ async fn unique_definition(
 }
 
 /// Corrects the progress that a projector reports. A unique index is not ready until the scan is complete, and it counts as
-/// halted while duplicates block the scan.
+/// halted while duplicates or refused rows block the scan.
 pub async fn add_progress(
     store: &IndexStore,
     id: IndexVersionId,
@@ -428,14 +443,10 @@ pub async fn add_progress(
     let Some(UniqueState::Blocked(found)) = state else {
         return Ok(());
     };
-    let texts = remaining_duplicates(&snapshot, &found).await?;
-    if !texts.is_empty() {
+    if let Some(reason) = violations::remaining(&snapshot, &found).await? {
         progress.state = "halted".into();
         progress.halted_reason = format!(
-            "the existing rows have duplicates ({} at the last check): {}. Change or delete these rows. Unless it was \
-             cancelled, the build then continues automatically",
-            found.count,
-            texts.join("; ")
+            "{reason}. Change or delete these rows. Unless it was cancelled, the build then continues automatically"
         );
     }
     Ok(())

@@ -73,9 +73,9 @@ async fn check_commit(
     recovery::check_writable(store, id, state.as_ref(), at, deadline).await?;
     let existing = match state {
         None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
-        Some(UniqueState::Scanning { .. } | UniqueState::Blocked(_)) => {
-            ExistingRows::MayHaveDuplicates
-        }
+        Some(
+            UniqueState::Scanning { .. } | UniqueState::Blocked(_) | UniqueState::Unverified { .. },
+        ) => ExistingRows::MayHaveDuplicates,
         Some(UniqueState::Complete { .. }) => ExistingRows::Unique,
     };
 

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::snapshot::{UniqueSnapshot, read_state};
+use super::{recovery, violations};
 use crate::store::IndexStore;
 use kvorum_index_core::limits::MAX_LOOKUP_ROWS_BYTES;
 use kvorum_index_core::{
@@ -73,11 +74,22 @@ pub async fn lookup(
         .ok_or_else(not_in_use)?;
     let value = UniqueValue::parse(definition, &request.value_json)?;
 
-    // Until the index is `Complete`, existing rows may lack their owner rows, and a lookup could miss them.
+    // Until the scan has ended, existing rows may lack their owner rows, and a lookup could miss them.
     let state = read_state(store, id, at, deadline).await?;
-    if !matches!(state, Some(UniqueState::Complete { .. })) {
-        return Err(not_in_use());
-    }
+    let blocked_by = match &state {
+        Some(UniqueState::Complete { .. }) => None,
+        Some(UniqueState::Blocked(found)) => Some(found),
+        _ => {
+            let can_wait = request.at_ts == 0;
+            if can_wait && recovery::is_rescanning(store, id, state.as_ref(), at, deadline).await? {
+                return Err(Error::unavailable(format!(
+                    "the unique index {} is checking the existing rows; try again",
+                    definition.name()
+                )));
+            }
+            return Err(not_in_use());
+        }
+    };
 
     let row = value.owner_row();
     let mut result = v1::UniqueLookupResult {
@@ -102,6 +114,14 @@ pub async fn lookup(
                 result.record = Some(convert::record_to_proto(record));
             }
         }
+    }
+
+    if let Some(found) = blocked_by {
+        let owner = result
+            .record
+            .is_some()
+            .then(|| keyspace::user_key(&result.key));
+        violations::check_lookup(&snapshot, found, &value, owner.as_ref()).await?;
     }
 
     // Also hash the values of the transaction's own writes, so that the client can compare them with this one.

@@ -6,6 +6,7 @@ mod check;
 mod lookup;
 mod recovery;
 mod snapshot;
+mod violations;
 
 pub use builder::{UniqueIndexBuilder, add_progress, end};
 pub use check::UniqueCheck;

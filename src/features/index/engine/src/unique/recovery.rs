@@ -1,4 +1,5 @@
-//! Protects a unique index that a recovered cluster builds again.
+//! Protects a unique index that scans its rows although it has been ready: in a recovered cluster, or because it was
+//! [unverified](UniqueState::Unverified).
 //!
 //! Normally, duplicates can exist until a unique index has been built. But applications already rely on this index. So its
 //! version has a [*marker*](recovery_marker_key), and rejects all writes of its keys until it has scanned the existing
@@ -19,7 +20,7 @@ use kvorum_types::{Conflict, ConflictReason, Error, ReadAt, Result, Timestamp, T
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fails if a version has the marker, and has not scanned its keys. `state` is its state at the timestamp `at`.
+/// Fails while a version [is rescanning](is_rescanning). `state` is its state at the timestamp `at`.
 pub(super) async fn check_writable(
     store: &IndexStore,
     id: IndexVersionId,
@@ -27,7 +28,7 @@ pub(super) async fn check_writable(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<()> {
-    if !is_unscanned(state) || !has_marker(store, id, ReadAt::Snapshot(at), deadline).await? {
+    if !is_rescanning(store, id, state, at, deadline).await? {
         return Ok(());
     }
 
@@ -35,7 +36,7 @@ pub(super) async fn check_writable(
     let current = read_state(store, id, store.now().await?, deadline).await?;
     if is_unscanned(current.as_ref()) {
         return Err(Error::unavailable(
-            "a unique index for these keys is being rebuilt after a recovery. Nothing was written: retry when \
+            "a unique index for these keys is checking the existing rows after a recovery or an upgrade. Nothing was written: retry when \
              `kvorum index status` shows that it is ready",
         ));
     }
@@ -48,6 +49,20 @@ pub(super) async fn check_writable(
             is_final: true,
         },
     ))
+}
+
+/// Whether applications rely on a version whose owner rows are incomplete. `state` is its state at the timestamp `at`.
+pub(super) async fn is_rescanning(
+    store: &IndexStore,
+    id: IndexVersionId,
+    state: Option<&UniqueState>,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<bool> {
+    if matches!(state, Some(UniqueState::Unverified { .. })) {
+        return Ok(true);
+    }
+    Ok(is_unscanned(state) && has_marker(store, id, ReadAt::Snapshot(at), deadline).await?)
 }
 
 /// Passes the marker of a replaced version on to its successor. Fails with `Unavailable` until the successor checks
@@ -116,5 +131,8 @@ async fn has_marker(
 }
 
 fn is_unscanned(state: Option<&UniqueState>) -> bool {
-    matches!(state, None | Some(UniqueState::Scanning { .. }))
+    matches!(
+        state,
+        None | Some(UniqueState::Scanning { .. } | UniqueState::Unverified { .. })
+    )
 }

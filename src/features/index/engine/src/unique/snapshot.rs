@@ -9,12 +9,43 @@ use tokio::time::Instant;
 
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, IndexVersionId, OwnerAssignment, RowError, UniqueState,
-    UniqueValue, ValuesByKey,
+    DuplicateKeys, IndexCheckpoint, IndexDefinition, IndexVersionId, OwnerAssignment, RowError,
+    UniqueState, UniqueValue, ValuesByKey, checkpoint_key,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 
+/// Returns the state by which writes and lookups proceed. An unverified index that is up to date and has no dead letters
+/// can't have refused rows, so it counts as complete.
 pub async fn read_state(
+    store: &IndexStore,
+    id: IndexVersionId,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<Option<UniqueState>> {
+    let state = read_stored_state(store, id, at, deadline).await?;
+    let Some(UniqueState::Unverified { sweep_at_changes }) = state else {
+        return Ok(state);
+    };
+    let (_, found) = store
+        .get(checkpoint_key(id), ReadAt::Snapshot(at), deadline)
+        .await?;
+    let checkpoint = found
+        .map(|record| IndexCheckpoint::decode(&record.value))
+        .transpose()?;
+    if checkpoint
+        .is_none_or(|checkpoint| has_all_dead_letters(&checkpoint) && checkpoint.dead_letters == 0)
+    {
+        return Ok(Some(UniqueState::Complete { sweep_at_changes }));
+    }
+    Ok(state)
+}
+
+/// Whether the projector has seen all rows from before the index.
+pub fn has_all_dead_letters(checkpoint: &IndexCheckpoint) -> bool {
+    !checkpoint.is_scanning() && !checkpoint.is_halted()
+}
+
+pub async fn read_stored_state(
     store: &IndexStore,
     id: IndexVersionId,
     at: Timestamp,
@@ -48,10 +79,28 @@ impl UniqueSnapshot<'_> {
     /// Returns the keys of the owner rows for the unique values of a user row that is already stored. `value` is the
     /// content of the user row `key`, or `None` if it doesn't exist.
     ///
-    /// A stored row can no longer be rejected. So if it can't be indexed, it has no unique values, and the projector
-    /// reports it.
+    /// A stored row can no longer be rejected. So if the index would refuse it, it has the values in its suitable parts.
     pub async fn owner_rows(&self, key: &Bytes, value: Option<Bytes>) -> BTreeSet<Bytes> {
-        self.new_owner_rows(key, value).await.unwrap_or_default()
+        self.examine(key, value).await.0
+    }
+
+    /// Like `owner_rows`, and also returns the error with which the index would refuse the row.
+    pub async fn examine(
+        &self,
+        key: &Bytes,
+        value: Option<Bytes>,
+    ) -> (BTreeSet<Bytes>, Option<RowError>) {
+        let Some(value) = value else {
+            return (BTreeSet::new(), None);
+        };
+        // A transaction can have thousands of values, so let other tasks run in between.
+        tokio::task::consume_budget().await;
+        self.store
+            .parse(value.len(), || {
+                let (values, error) = UniqueValue::of_stored(self.definition, key, &value);
+                (values.iter().map(UniqueValue::owner_row).collect(), error)
+            })
+            .await
     }
 
     /// Like `owner_rows`, for a row that is about to be written. Fails if the row can't be indexed, so that the caller can
@@ -61,19 +110,8 @@ impl UniqueSnapshot<'_> {
         key: &Bytes,
         value: Option<Bytes>,
     ) -> Result<BTreeSet<Bytes>, RowError> {
-        let Some(value) = value else {
-            return Ok(BTreeSet::new());
-        };
-        // A transaction can have thousands of values, so let other tasks run in between.
-        tokio::task::consume_budget().await;
-        self.store
-            .parse(value.len(), || {
-                Ok(UniqueValue::of(self.definition, key, &value)?
-                    .iter()
-                    .map(UniqueValue::owner_row)
-                    .collect())
-            })
-            .await
+        let (rows, error) = self.examine(key, value).await;
+        error.map_or(Ok(rows), Err)
     }
 
     /// Returns the unique value that is duplicated. `value` is the content of the row `duplicate.key`.
@@ -83,14 +121,13 @@ impl UniqueSnapshot<'_> {
         value: Option<Bytes>,
     ) -> Option<UniqueValue<'_>> {
         let value = value?;
-        let all = self
+        let (all, _) = self
             .store
             .parse(value.len(), || {
-                UniqueValue::of(self.definition, &duplicate.key, &value)
+                UniqueValue::of_stored(self.definition, &duplicate.key, &value)
             })
             .await;
-        all.ok()?
-            .into_iter()
+        all.into_iter()
             .find(|found| found.owner_row() == duplicate.row)
     }
 

@@ -2,7 +2,7 @@
 
 import { call } from "../api";
 import { LagCharts } from "../chart";
-import { Alert, Badge, Card, type Column, Field, Page, Pager, Show, Table } from "../components";
+import { Alert, Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
 import { count, plural, preciseTime, timestampToUnixMs } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Index, QueryResult } from "../schema";
@@ -83,7 +83,7 @@ function Results({ result, query }: { result: QueryResult; query: Route["query"]
   return (
     <>
       <Alert message={result.halted && `The results are out of date: ${result.halted}`} />
-      {result.dead_letters > 0 && (
+      {query.allow_incomplete === "1" && result.dead_letters > 0 && (
         <p class="notice warn">
           {plural(result.dead_letters, "row")} could not be indexed, so the results may be incomplete.
         </p>
@@ -112,7 +112,18 @@ function Results({ result, query }: { result: QueryResult; query: Route["query"]
 
 function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
   const { search, weights, where, order, group_by, aggregates, page, run } = query;
-  const request = { index: index.name, search, weights, where, order, group_by, aggregates, page };
+  const allow_incomplete = Number(query.allow_incomplete === "1");
+  const request = {
+    index: index.name,
+    search,
+    weights,
+    where,
+    order,
+    group_by,
+    aggregates,
+    allow_incomplete,
+    page,
+  };
   const loaded = useData(async (signal) => (run ? call("GET query", request, signal) : null), [request, run]);
   const submit = onFields((fields) => {
     navigate("indexes", { index: index.name, ...fields, run: 1 });
@@ -141,6 +152,15 @@ function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
             <Field label="Aggregates" name="aggregates" initial={aggregates} size={12} />
           </>
         )}
+        <Choice
+          label="Incomplete results"
+          name="allow_incomplete"
+          initial={String(allow_incomplete)}
+          options={[
+            ["0", "Fail"],
+            ["1", "Show"],
+          ]}
+        />
         <button class="primary">Run query</button>
       </form>
       <Show loaded={loaded}>{(result) => result && <Results result={result} query={query} />}</Show>
