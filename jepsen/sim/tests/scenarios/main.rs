@@ -6,6 +6,7 @@ mod commit_costs;
 mod copies;
 mod cut_links;
 mod deadlines;
+mod etcd_watches;
 mod fairness;
 mod full_followers;
 mod growth;

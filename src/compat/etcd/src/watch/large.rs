@@ -18,13 +18,14 @@ use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::outage;
 use super::watcher::{EtcdWatcher, UnsentEvents};
 use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_TIMEOUT, first_piece};
 use crate::errors::{self, OrStatus};
-use crate::events::revision::{event_bytes, timestamp};
+use crate::events::revision::{RevisionEvents, event_bytes, timestamp};
 use crate::pb::{Event, WatchResponse};
 use kvorum_gateway::MessageStream;
-use kvorum_memory::Purpose;
+use kvorum_memory::{FairPermit, Purpose};
 use kvorum_types::KeyRange;
 
 pub enum WatchOutput {
@@ -80,18 +81,12 @@ impl<'a> EventChunks<'a> {
     async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
         let mut memory = self.call.memory.reservation(Purpose::Responses);
         loop {
-            // The hub allows only a few reads of the changelog at once, and returns a permit with the events. The read
-            // runs in its own task, so that its page counts for the node's memory, and not for this call's.
-            let call = self.call.clone();
-            let range = range.clone();
-            let revision = self.revision;
-            let read = async move { call.api.hub.read_part(&call.memory, range, revision).await };
-            let task = AbortOnDropHandle::new(tokio::spawn(read));
-            let read = task.await.map_err(|_| errors::stopped())?;
-
+            let (call, revision) = (self.call, self.revision);
+            let read = || read_part(call.clone(), range.clone(), revision);
             // Clients resume after this error, and then also learn of a compaction.
-            let (part, rest, permit) =
-                read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
+            let (part, rest, permit) = outage::outlast(call, read).await.map_err(|status| {
+                errors::with_details(errors::timed_out(), errors::details(&status))
+            })?;
             let needed_bytes = self.call.encoding_bytes(part.size_bytes);
             if memory.resize(needed_bytes).is_ok() {
                 self.unsent = Some(UnsentEvents::new(
@@ -122,6 +117,19 @@ impl<'a> EventChunks<'a> {
         }
         Ok(size_bytes)
     }
+}
+
+/// Reads the first events of a revision in a range. The hub allows only a few reads of the changelog at once, and returns
+/// a permit with the events.
+async fn read_part(
+    call: EtcdCall,
+    range: KeyRange,
+    revision: i64,
+) -> Result<(RevisionEvents, Option<KeyRange>, FairPermit), Status> {
+    // The read runs in its own task, so that its page counts for the node's memory, and not for this call's.
+    let read = async move { call.api.hub.read_part(&call.memory, range, revision).await };
+    let task = AbortOnDropHandle::new(tokio::spawn(read));
+    task.await.map_err(|_| errors::stopped())?.or_status()
 }
 
 fn only_events(events: Vec<Event>) -> WatchResponse {

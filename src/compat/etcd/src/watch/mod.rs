@@ -19,6 +19,7 @@ mod large;
 
 mod watchers;
 
+mod outage;
 mod progress;
 
 mod stream;

@@ -50,10 +50,8 @@ use kvorum_memory::Purpose;
 
 /// How often a stream checks whether its feeds make progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The node counts as cut off from the cluster if none of a stream's feeds makes progress for this time.
+/// A stream that requires a leader ends if it can't read the changelog for this time. Other streams keep waiting.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Any stream ends with an error if it can't receive events for this time.
-const MAX_SILENCE: Duration = Duration::from_secs(60);
 /// The memory for a stream without watchers, including the references to one batch of revisions.
 const STREAM_BYTES: usize = 8 * 1024;
 /// The id in responses that are not for a particular watcher.
@@ -307,8 +305,8 @@ impl WatchStream {
         self.outbox.push_back(PendingResponse::Response(response));
     }
 
-    /// Schedules the periodic notifications. Fails if all of the stream's feeds have been *silent* for too long, which
-    /// means that they have made no progress in the changelog.
+    /// Schedules the periodic notifications. If the client requires a leader, fails if all of the stream's feeds have been
+    /// *silent* for too long, which means that they have made no progress in the changelog.
     fn run_timers(&mut self) -> Result<(), Status> {
         let now = Instant::now();
         if now >= self.notify_at {
@@ -332,9 +330,6 @@ impl WatchStream {
         let silence = silences.min().unwrap_or_default();
         if silence >= STALL_TIMEOUT && self.call.requires_leader() {
             return Err(errors::no_leader());
-        }
-        if silence >= MAX_SILENCE {
-            return Err(interrupted("the node can't read the changelog"));
         }
         Ok(())
     }

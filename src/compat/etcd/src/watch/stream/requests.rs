@@ -1,6 +1,9 @@
 //! Handles the requests of a stream's client, and creates and cancels watchers.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{NO_WATCHER, WatchStream};
@@ -9,10 +12,11 @@ use crate::errors::OrStatus;
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::watch::outage;
 use crate::watch::progress::RequestedProgress;
 use crate::watch::watcher::EtcdWatcher;
 use kvorum_memory::Purpose;
-use kvorum_types::KeyRange;
+use kvorum_types::{KeyRange, Timestamp};
 
 /// The memory for a watcher and its pending responses, without its keys.
 const WATCHER_BYTES: usize = 1024;
@@ -20,6 +24,8 @@ const WATCHER_BYTES: usize = 1024;
 const MAX_WATCHERS: usize = 32 * 1024;
 /// With this `watch_id`, the client lets the server choose the id of a new watcher.
 const AUTOMATIC_ID: i64 = 0;
+/// A request that has waited this long for a timestamp has met an outage.
+const MIN_OUTAGE: Duration = Duration::from_secs(1);
 
 /// The revisions that determine where a new watcher begins.
 struct WatchStart {
@@ -35,7 +41,7 @@ impl WatchStart {
     async fn resolve(call: &EtcdCall, start_revision: i64) -> Result<Self, Status> {
         // Without a start revision, the watcher receives only future events, so compactions don't affect it.
         if start_revision <= 0 {
-            let now = call.now().await?.0.cast_signed();
+            let now = revision_at_arrival(call).await?;
             return Ok(Self {
                 after: now,
                 compacted: 0,
@@ -43,13 +49,33 @@ impl WatchStart {
             });
         }
 
-        let (record, now) = call.api.node.record().await.or_status()?;
+        let read_record = || async move { call.api.node.record().await.or_status() };
+        let (record, now) = outage::outlast(call, read_record).await?;
         Ok(Self {
             after: start_revision - 1,
             compacted: record.compacted.unwrap_or_default(),
             now: now.0.cast_signed(),
         })
     }
+}
+
+/// Returns the revision after which a watcher of future events begins.
+///
+/// After an outage, other writes may get their timestamps before this request does. A client that doesn't wait for its
+/// watcher to be created would miss them. So the watcher then begins at about the time when the request arrived, but
+/// never before a revision that the node had already seen.
+async fn revision_at_arrival(call: &EtcdCall) -> Result<i64, Status> {
+    let arrived = Instant::now();
+    let seen = call.api.node.identity().newest_seen;
+    let now = outage::outlast(call, || call.now()).await?;
+
+    let waited = arrived.elapsed();
+    if waited < MIN_OUTAGE {
+        return Ok(now.0.cast_signed());
+    }
+    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+    let estimate = Timestamp::from_ms(now.ms().saturating_sub(waited_ms));
+    Ok(estimate.max(seen).0.cast_signed())
 }
 
 impl WatchStream {
@@ -65,7 +91,8 @@ impl WatchStream {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // Only record the request. The stream answers once its watchers have reached the requested revision.
-                let now = self.call.now().await?.0.cast_signed();
+                let call = &self.call;
+                let now = outage::outlast(call, || call.now()).await?.0.cast_signed();
                 let progress = self
                     .requested_progress
                     .get_or_insert(RequestedProgress::new(now));
@@ -212,7 +239,7 @@ impl WatchStream {
 
 /// Returns etcd's reason for cancelling a watcher, if the caller may not read the range.
 pub(super) async fn denial(call: &EtcdCall, range: &KeyRange) -> Result<Option<String>, Status> {
-    match call.check_read(range).await {
+    match outage::outlast(call, || call.check_read(range)).await {
         Ok(()) => Ok(None),
         Err(status) if status.code() == Code::PermissionDenied => Ok(Some(format!(
             "rpc error: code = PermissionDenied desc = {}",

@@ -20,11 +20,12 @@ use tonic::Status;
 
 use super::delivery::distribute;
 use super::requests::denial;
-use super::{CatchUpStep, MAX_SILENCE, PendingResponse, WatchStream, interrupted};
-use crate::errors;
+use super::{CatchUpStep, PendingResponse, STALL_TIMEOUT, WatchStream, interrupted};
+use crate::errors::{self, OrStatus};
 use crate::events::feed::FeedId;
 use crate::events::revision::event_bytes;
 use crate::watch::catch_up::{self, ReservedRevisions};
+use crate::watch::outage;
 use crate::watch::unchanged::{self, UnchangedKey};
 use crate::watch::watcher::UnsentEvents;
 use kvorum_types::{Error, ErrorKind};
@@ -92,9 +93,9 @@ impl WatchStream {
             Err(error) if error.kind == ErrorKind::TooOld => self.queue_truncated(&step, &error),
             Err(error) if error.overloaded => return Err(errors::to_status(error)),
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                // Further steps retry, until the outage has lasted too long.
-                if failing_since.elapsed() >= MAX_SILENCE {
-                    return Err(interrupted(&error.message));
+                // Further steps retry.
+                if failing_since.elapsed() >= STALL_TIMEOUT && self.call.requires_leader() {
+                    return Err(errors::with_details(errors::no_leader(), &error.message));
                 }
                 self.failing_since = Some(failing_since);
             }
@@ -158,9 +159,11 @@ impl WatchStream {
 
         // Return the memory that the lookup charges to the call, because the call lasts as long as the stream.
         let mark = self.call.memory.mark();
-        let lookup = unchanged::find(&self.call, watcher, oldest).await;
+        let call = &self.call;
+        let find = || async move { unchanged::find(call, watcher, oldest).await.or_status() };
+        let lookup = outage::outlast(call, find).await;
         self.call.memory.release_to(mark);
-        let unchanged_key = lookup.map_err(|error| interrupted(&error.message))?;
+        let unchanged_key = lookup.map_err(|status| interrupted(errors::details(&status)))?;
         let Some(UnchangedKey { events, through }) = unchanged_key else {
             self.cancel_compacted(id, oldest + 1);
             return Ok(());
