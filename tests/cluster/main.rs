@@ -7,6 +7,7 @@ mod backups;
 mod changes;
 mod console;
 mod crash;
+mod destructive_commands;
 mod documents;
 mod etcd;
 mod examples;

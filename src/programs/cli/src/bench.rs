@@ -29,6 +29,10 @@ const MAX_LATENCY_US: u64 = 10 * 60 * 1_000_000;
 /// The number of concurrent writes while the keys are loaded.
 const LOAD_IN_FLIGHT: usize = 256;
 
+/// The key with this name after the prefix shows that the numbered keys belong to benchmarks.
+const MARKER: &str = "~bench";
+const KEY_DIGITS: usize = 12;
+
 const EXAMPLES: &str = "\
 Examples:
   kvorum bench put --clients 64 --value-bytes 256 --seconds 10
@@ -41,6 +45,9 @@ Examples:
 
 A transaction spans shards only if a shard begins between its keys. For the default keys, split their shard \
 with `kvorum cluster split SHARD --at bench/000000005000`.
+
+The keys are PREFIX and twelve digits, and they remain afterwards. If such keys exist that no benchmark has written, \
+nothing is written. The key PREFIX~bench marks those of benchmarks.
 
 The workloads `get`, `scan`, `mixed` and `rmw` write all keys before the measurement. Each client runs one \
 operation at a time. Latencies include only successful operations. The JSON output has ops, ops_per_s, \
@@ -171,7 +178,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         args.load,
         BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw
     );
-    if needs_keys && !args.no_load {
+    let loads_keys = needs_keys && !args.no_load;
+    let only_reads = matches!(
+        args.load,
+        BenchLoad::Get | BenchLoad::Scan | BenchLoad::Empty
+    );
+    if loads_keys || !only_reads {
+        run.claim_prefix(context).await?;
+    }
+    if loads_keys {
         run.write_all_keys().await?;
     }
     let started = Instant::now();
@@ -190,7 +205,43 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
 impl BenchRun {
     fn key(&self, number: u64) -> String {
-        format!("{}{number:012}", self.args.prefix)
+        format!("{}{number:0KEY_DIGITS$}", self.args.prefix)
+    }
+
+    /// Marks the prefix as that of benchmarks. Fails if a workload could overwrite a key that no benchmark has written.
+    async fn claim_prefix(&self, context: &CliContext) -> Result<()> {
+        let prefix = &self.args.prefix;
+        let marker = format!("{prefix}{MARKER}");
+        let existing = self.first_numbered_key().await?;
+
+        // A concurrent benchmark writes the marker before its keys, so read them in the opposite order.
+        if self.client.get(&marker).await?.is_some() {
+            return Ok(());
+        }
+        if let Some(key) = existing {
+            return Err(Error::invalid(format!(
+                "the benchmark could overwrite the key {}, which is not marked as that of a benchmark. Nothing was \
+                 written: choose another --prefix",
+                output::key(&key, context.hex)
+            )));
+        }
+        self.client.put(marker, "").await.map(drop)
+    }
+
+    /// Returns the first existing key that has the form of a benchmark's key.
+    async fn first_numbered_key(&self) -> Result<Option<Bytes>> {
+        let prefix = &self.args.prefix;
+        // The colon follows the digits in ASCII.
+        let options = ScanOptions::range(format!("{prefix}0"), format!("{prefix}:"));
+        let mut rows = self.client.scan(options.keys_only());
+        while let Some(row) = rows.next().await {
+            let key = row?.key;
+            let number = key.strip_prefix(prefix.as_bytes()).unwrap_or_default();
+            if number.len() >= KEY_DIGITS && number.iter().all(u8::is_ascii_digit) {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
     }
 
     fn value(&self, random: &mut SmallRng) -> Bytes {

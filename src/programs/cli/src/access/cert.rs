@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, file_error};
 use kvorum_access::{NODE_USER, ROOT_USER, check_user_name};
 use kvorum_tls::Authority;
 use kvorum_types::{Error, Result};
@@ -15,6 +15,8 @@ use kvorum_types::{Error, Result};
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 const CA_YEARS: u32 = 10;
 const MAX_YEARS: u32 = 100;
+/// The name of the CA's files.
+const CA: &str = "ca";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,7 +27,8 @@ Examples:
   kvorum status --tls-ca certs/ca.crt --tls-cert certs/root.crt --tls-key certs/root.key
 
 Everyone who has ca.key can create certificates for any user, so don't copy this file to the nodes. To renew a \
-certificate, create it again with --overwrite. Nodes load changed files within a second.";
+certificate, create it again with --overwrite. Nodes load changed files within a second. The files of a replaced CA \
+are kept as ca.1.crt and ca.1.key, or with the next free number.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -38,7 +41,7 @@ pub struct Args {
     /// How long the certificate is valid, such as 90d. [default: 10 years for the CA, otherwise 1 year]
     #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
     lifetime: Option<Duration>,
-    /// Replace existing files.
+    /// Replace an existing certificate and its key.
     #[arg(long, global = true)]
     overwrite: bool,
 }
@@ -81,6 +84,10 @@ pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             Authority::open(&args.dir)?.issue(name, &[], expires)?
         }
     };
+    check_no_other_key(&args.dir, name)?;
+    if matches!(args.command, Command::Ca) && args.overwrite {
+        keep_authority(&args.dir)?;
+    }
     let paths = issued.write(&args.dir, name, args.overwrite)?;
 
     let [certificate, key] = paths.map(|path| path.display().to_string());
@@ -110,10 +117,13 @@ fn lifetime(args: &Args) -> Result<Duration> {
 /// Returns the name of the new files, without their extensions.
 fn file_name(command: &Command) -> Result<&str> {
     let name = match command {
-        Command::Ca => return Ok("ca"),
+        Command::Ca => return Ok(CA),
         Command::Node { name, .. } | Command::Client { name } => name,
     };
-    if name == "ca" || name.contains('/') {
+    let is_kept_authority = name
+        .strip_prefix("ca.")
+        .is_some_and(|number| number.parse::<u32>().is_ok());
+    if name == CA || is_kept_authority || name.contains('/') {
         return Err(Error::invalid(format!(
             "the files can't be named {name:?}: choose another name"
         )));
@@ -121,17 +131,77 @@ fn file_name(command: &Command) -> Result<&str> {
     Ok(name)
 }
 
-/// Creates a CA, a certificate for all nodes on this machine, and one for the user root.
+/// Returns the paths of a certificate and its key.
+fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
+    ["crt", "key"].map(|extension| dir.join(format!("{name}.{extension}")))
+}
+
+/// Fails if `NAME.key` exists without a certificate. It may be irreplaceable, like the key of encrypted backups.
+fn check_no_other_key(dir: &Path, name: &str) -> Result<()> {
+    let [certificate, key] = files(dir, name);
+    if key.exists() && !certificate.exists() {
+        return Err(Error::invalid(format!(
+            "{} exists without a certificate, so it may be another kind of key. Nothing was written: move it, or choose \
+             another name or --dir",
+            key.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Copies the files of an existing CA. Only its key can issue certificates that running nodes trust.
+fn keep_authority(dir: &Path) -> Result<()> {
+    let numbered = |number: u32| files(dir, &format!("{CA}.{number}"));
+    let mut number = 1;
+    while numbered(number).iter().any(|path| path.exists()) {
+        number += 1;
+    }
+    for (current, kept) in files(dir, CA).iter().zip(&numbered(number)) {
+        if current.exists() {
+            // The copy gets the permissions of the original.
+            std::fs::copy(current, kept)
+                .and_then(|_| std::fs::File::open(kept)?.sync_all())
+                .map_err(|error| file_error(kept, "write", &error))?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates a CA, a certificate for all nodes on this machine, and one for the user root. Keeps those that exist.
 pub fn create_for_local_cluster(dir: &Path) -> Result<()> {
     let expires = SystemTime::now() + YEAR * CA_YEARS;
-    Authority::create(expires)?.write(dir, "ca", true)?;
-    let authority = Authority::open(dir)?;
+    let is_missing = |name: &str| !files(dir, name).iter().any(|path| path.exists());
+    let overwrite = false;
+    if is_missing(CA) {
+        Authority::create(expires)?.write(dir, CA, overwrite)?;
+    }
 
-    let hosts = ["127.0.0.1".into(), "localhost".into()];
-    let node = authority.issue(NODE_USER, &hosts, expires)?;
-    node.write(dir, NODE_USER, true)?;
-
-    let root = authority.issue(ROOT_USER, &[], expires)?;
-    root.write(dir, ROOT_USER, true)?;
+    let local_hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
+    for (name, hosts) in [(NODE_USER, &local_hosts[..]), (ROOT_USER, &[])] {
+        if is_missing(name) {
+            let issued = Authority::open(dir)?.issue(name, hosts, expires)?;
+            issued.write(dir, name, overwrite)?;
+        }
+    }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_local_cluster_keeps_the_certificates_in_its_directory() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let read = |name| files(dir.path(), name).map(|path| std::fs::read(path).expect("exists"));
+        create_for_local_cluster(dir.path()).expect("created");
+        let before = [CA, ROOT_USER].map(read);
+        for path in files(dir.path(), NODE_USER) {
+            std::fs::remove_file(path).expect("removed");
+        }
+
+        create_for_local_cluster(dir.path()).expect("completed");
+        assert_eq!([CA, ROOT_USER].map(read), before);
+        assert!(!read(NODE_USER)[0].is_empty());
+    }
 }

@@ -67,7 +67,7 @@ pub struct Args {
     /// A file with sample keys, one per line. Each shard of a new cluster gets about the same number of them.
     #[arg(long, value_name = "FILE")]
     sample_keys: Option<PathBuf>,
-    /// Use TLS, and check users. The certificates are created in DIR/certs. Ignored if the directory already has a
+    /// Use TLS, and check users. Missing certificates are created in DIR/certs. Ignored if the directory already has a
     /// cluster.
     #[arg(long)]
     tls: bool,

@@ -10,7 +10,7 @@ use crate::exit::{CliError, Exit};
 use crate::objects::fields;
 use crate::{confirm, input, output, progress};
 use kvorum_client::{Client, ScanOptions};
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -81,10 +81,11 @@ async fn delete_prefix(
     } else {
         Some(count(&client, &range).await?)
     };
-    if !skip_confirmation
-        && let Some(total) = total
-        && total > 0
-    {
+    if !skip_confirmation && let Some(total) = total {
+        // Don't delete keys that were created after the count, because nobody has confirmed that.
+        if total == 0 {
+            return report(context, 0, client.timestamp().await?);
+        }
         let which = match range.start[..] {
             [] => format!("all {total} keys in the store"),
             _ => format!(
@@ -106,6 +107,10 @@ async fn delete_prefix(
         .delete_range(range, |deleted| bar.set_position(deleted))
         .await?;
     bar.finish_and_clear();
+    report(context, deleted, commit_ts)
+}
+
+fn report(context: &CliContext, deleted: u64, commit_ts: Timestamp) -> Result<Exit, CliError> {
     context.answer(
         deleted > 0,
         format!("deleted {deleted} keys"),
