@@ -29,17 +29,17 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     pub fn mount() -> Self {
-        Self::mount_with("")
+        Self::mount_with(DISK_MIB, "")
     }
 
-    fn mount_with(mkfs_options: &str) -> Self {
+    pub fn mount_with(size_mib: u64, mkfs_options: &str) -> Self {
         assert!(
             rustix::process::geteuid().is_root(),
             "loop devices need root"
         );
         let dir = tempfile::tempdir().expect("a directory");
         let script = format!(
-            "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 {mkfs_options} image && \
+            "truncate -s {size_mib}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 {mkfs_options} image && \
              mkdir disk && mount -o loop image disk"
         );
         assert!(
@@ -56,7 +56,7 @@ impl SmallDisk {
         }
     }
 
-    fn free_bytes(&self) -> u64 {
+    pub fn free_bytes(&self) -> u64 {
         let stats = rustix::fs::statvfs(&self.mount).expect("a file system");
         stats.f_bavail * stats.f_frsize
     }
@@ -97,19 +97,30 @@ impl SmallDisk {
 
     /// Starts a cluster whose last node has this disk.
     pub async fn cluster(&self, count: usize) -> Cluster {
-        let machine = share_machine().await;
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut nodes: Vec<_> = (1..=count)
-            .map(|id| Process::new(dir.path(), &format!("node-{id}")))
-            .collect();
-        nodes[count - 1].data = self.mount.join("data");
-        let join: Vec<_> = nodes.iter().map(|node| node.grpc.clone()).collect();
-        for node in &mut nodes {
-            node.join.clone_from(&join);
-            node.start();
-        }
-        Cluster::bootstrap(nodes, dir, machine, 1).await
+        cluster_on(std::slice::from_ref(self), count, &[]).await
     }
+}
+
+/// Starts a cluster whose last nodes have these disks.
+pub async fn cluster_on(
+    disks: &[SmallDisk],
+    count: usize,
+    environment: &[(&str, &str)],
+) -> Cluster {
+    let machine = share_machine().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes: Vec<_> = (1..=count)
+        .map(|id| Process::new(dir.path(), &format!("node-{id}")))
+        .collect();
+    for (node, disk) in nodes[count - disks.len()..].iter_mut().zip(disks) {
+        node.data = disk.mount.join("data");
+    }
+    let join: Vec<_> = nodes.iter().map(|node| node.grpc.clone()).collect();
+    for node in &mut nodes {
+        node.join.clone_from(&join);
+        node.start_with(environment);
+    }
+    Cluster::bootstrap(nodes, dir, machine, 1).await
 }
 
 impl Drop for SmallDisk {
@@ -339,7 +350,7 @@ async fn as_root_a_node_starts_on_a_disk_that_another_program_has_filled() {
 #[ignore = "needs root: run scripts/test"]
 async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits_cleanly() {
     // Without extents, ext4 can't allocate space in advance.
-    let disk = SmallDisk::mount_with("-O ^extent,^64bit");
+    let disk = SmallDisk::mount_with(DISK_MIB, "-O ^extent,^64bit");
     let mut cluster = disk.cluster(1).await;
     cluster
         .client()

@@ -93,7 +93,7 @@ async fn as_root_a_deletion_that_is_larger_than_the_free_space_is_refused() {
 /// The locks of a deletion are small. The old values are copied only when the transaction is already committed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: run scripts/test --all"]
-async fn as_root_a_committed_deletion_over_two_shards_waits_for_space() {
+async fn as_root_a_committed_deletion_over_two_shards_frees_its_own_space() {
     let disk = SmallDisk::mount();
     let cluster = start_full_node(&disk).await;
     let client = cluster.client().await;
@@ -109,19 +109,17 @@ async fn as_root_a_committed_deletion_over_two_shards_waits_for_space() {
     delete_in_transaction(&client, &keys)
         .await
         .expect("committed");
-    eventually("the leader refuses the deletions", async || {
-        let log = cluster.nodes[0].log();
-        require(
-            log.contains("an entry doesn't fit on the disk"),
-            "it has logged nothing",
-        )
+
+    // Locks are released in the order of their keys, and a write waits for its lock.
+    let last = keys.iter().max().expect("a key");
+    eventually("all locks are released", async || {
+        let written = client.put(last, "new").await;
+        require(written.is_ok(), format!("{written:?}"))
     })
     .await;
-
-    disk.free();
     assert_eq!(
         count_keys(&client, "old/").await,
-        (DATA_MIB - 19) * KEYS_PER_MIB
+        (DATA_MIB - 19) * KEYS_PER_MIB + 1
     );
 }
 

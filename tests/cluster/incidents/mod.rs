@@ -9,6 +9,7 @@ mod copies;
 mod damage;
 mod damage_matrix;
 mod disk_full;
+mod disk_full_deletions;
 mod disk_full_large_writes;
 mod doctor;
 mod failover;

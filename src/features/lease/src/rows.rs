@@ -30,6 +30,8 @@ use kvorum_types::{
 /// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
 const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
+/// The limit after a transaction has not fit on the disk. A deletion needs space for a copy of each small value.
+const MAX_KEYS_ON_FULL_DISK: usize = 512;
 /// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
 const CHECKED_KEYS: usize = 256;
 /// A request that reads this many attachments, or more bytes than this, needs a permit for large leases. It keeps the
@@ -151,7 +153,18 @@ impl LeaseRows<'_> {
         at: Timestamp,
         permit: &mut Option<FairPermit>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
-        let (mut attachments, next) = self.read_attachment_rows(range, at, permit).await?;
+        self.first_attachments(range, MAX_KEYS, at, permit).await
+    }
+
+    /// Like [`attachments`](Self::attachments), but returns at most `limit` of them.
+    async fn first_attachments(
+        &self,
+        range: &KeyRange,
+        limit: usize,
+        at: Timestamp,
+        permit: &mut Option<FairPermit>,
+    ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
+        let (mut attachments, next) = self.read_attachment_rows(range, limit, at, permit).await?;
 
         // Find out which attachments are current. This reads their keys, which takes long if the values are large. So
         // stop early if necessary, to leave half of the time for the caller's transaction.
@@ -174,20 +187,21 @@ impl LeaseRows<'_> {
         Ok((attachments, next))
     }
 
-    /// Like [`attachments`](Self::attachments), but leaves `is_current` false.
+    /// Like [`first_attachments`](Self::first_attachments), but leaves `is_current` false.
     async fn read_attachment_rows(
         &self,
         range: &KeyRange,
+        limit: usize,
         at: Timestamp,
         permit: &mut Option<FairPermit>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
         let mut attachments = Vec::new();
         let mut size_bytes = 0;
         let mut next = Some(range.start.clone());
-        while attachments.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
+        while attachments.len() < limit && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
             let max_keys = if permit.is_some() { MAX_KEYS } else { FEW_KEYS };
-            let max_rows = max_keys - attachments.len();
+            let max_rows = max_keys.min(limit) - attachments.len();
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
                 .rows
@@ -248,10 +262,11 @@ impl LeaseRows<'_> {
 
     /// Deletes a lease and its keys. Returns the timestamp from which they no longer exist.
     ///
-    /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
-    /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
+    /// Usually, this takes one transaction. If there are too many keys for it or for the disk, or if it conflicts with
+    /// writes that attach more keys, the lease is first marked as ending. No key can be attached after that.
     pub async fn end(&self, id: u64, reason: DeletionReason<'_>) -> Result<Timestamp> {
         let mut had_conflict = false;
+        let mut max_keys = MAX_KEYS;
         let mut permit = None;
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
@@ -267,7 +282,7 @@ impl LeaseRows<'_> {
             let step = if had_conflict && accepts_keys {
                 DeletionStep::Intermediate
             } else {
-                self.delete_keys(id, lease.at, &mut part, &mut permit)
+                self.delete_keys(id, max_keys, lease.at, &mut part, &mut permit)
                     .await?
             };
             part.writes.push(record_write(id, lease.record, step));
@@ -279,6 +294,9 @@ impl LeaseRows<'_> {
                     if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline =>
                 {
                     had_conflict = true
+                }
+                Err(error) if error.disk_full && max_keys > 1 => {
+                    max_keys = (max_keys / 2).min(MAX_KEYS_ON_FULL_DISK);
                 }
                 Err(error) => return Err(error),
             }
@@ -354,12 +372,13 @@ impl LeaseRows<'_> {
     async fn delete_keys(
         &self,
         id: u64,
+        max_keys: usize,
         at: Timestamp,
         part: &mut TxnPart,
         permit: &mut Option<FairPermit>,
     ) -> Result<DeletionStep> {
         let range = KeyRange::prefix(keyspace::attachment(id, b""));
-        let (attachments, next) = self.attachments(&range, at, permit).await?;
+        let (attachments, next) = self.first_attachments(&range, max_keys, at, permit).await?;
         for Attachment {
             key, is_current, ..
         } in attachments

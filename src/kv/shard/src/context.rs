@@ -18,6 +18,10 @@ use kvorum_types::{
     TxnId, limits,
 };
 
+/// A command writes about this much for the deletions of a committed transaction. It then delays other commands only
+/// briefly, and fits on a full disk.
+pub(super) const DELETION_STEP_BYTES: usize = 768 * 1024;
+
 /// The shards that the commands of a batch have created and absorbed.
 #[derive(Clone, Default)]
 pub(super) struct ShardChanges {
@@ -41,6 +45,8 @@ pub(super) struct CommandContext<'a, 'v> {
     pub staged: &'a mut Vec<StagedVersion>,
     /// The size of the overlay's batch before the command.
     pub before_bytes: usize,
+    /// What the command has written for the staged deletions of a committed transaction.
+    pub deletion_bytes: usize,
     /// The transaction whose locks the command ignores. Only set for a prepare: it can be a retry, and must
     /// not be blocked by the locks of its own transaction.
     pub ignore_locks_of: Option<TxnId>,
@@ -175,6 +181,7 @@ impl CommandContext<'_, '_> {
     /// the next command.
     pub fn is_full(&self) -> bool {
         self.written_bytes() >= self.meter.budget().release_bytes
+            || self.deletion_bytes >= DELETION_STEP_BYTES
     }
 }
 

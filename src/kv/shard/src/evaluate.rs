@@ -526,6 +526,7 @@ impl BatchEvaluation<'_> {
             state: &mut self.state,
             shards: &mut self.shards,
             before_bytes: self.overlay.batch().encoded_bytes(),
+            deletion_bytes: 0,
             overlay: &mut self.overlay,
             staged: &mut self.staged,
             ignore_locks_of: None,

@@ -18,8 +18,11 @@ use kvorum_types::{Outcome, Result, Timestamp, limits};
 /// be truncated beyond the safe point, but not beyond the oldest write lock. No rows are deleted here: each
 /// replica removes them during compaction.
 ///
-/// With `is_urgent`, the retention is ignored, and only the oldest write lock limits the safe point. Requests that began
-/// before the new safe point are then refused as too old.
+/// With `is_urgent`, the retention is ignored. Requests that began before the new safe point are then refused as too old.
+///
+/// Locks never hold the safe point back. A large deletion keeps its locks until it has copied all values to the history,
+/// and a full disk has room for that only if the first copies can be removed meanwhile. The locks can still be resolved.
+/// If the commit is at or before the safe point, its old versions and changes have expired when they are written.
 pub(super) fn advance_safe_point(
     context: &mut CommandContext<'_, '_>,
     wanted_safe_point: Timestamp,
@@ -32,7 +35,7 @@ pub(super) fn advance_safe_point(
     let timestamp = context.timestamp;
     let resolved = oldest.map_or(timestamp, |lock| lock.prepare_ts.prev());
     let by_retention = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
-    let limit = if is_urgent { resolved } else { by_retention };
+    let limit = if is_urgent { timestamp } else { by_retention };
 
     // Neither timestamp ever moves back.
     let safe_point = wanted_safe_point.min(limit);

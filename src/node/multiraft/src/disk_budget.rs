@@ -12,7 +12,8 @@
 //!   entries and snapshots are the *backlog*: no commit waits for them, so they must leave the margin.
 //! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
 //!   data, such as deletions. Even these must leave the floor.
-//! - The *kept* space is what the entries of this node's own leaders must leave.
+//! - The *kept* space is for compactions. The entries of this node's own leaders must leave it. Those of other leaders
+//!   wait when they reach it, until the node has freed what it can; see [`BudgetState::check_kept`].
 //!
 //! Space is claimed in two ways. Entries and the chunks of snapshots *take* it: it is subtracted from the budget, until the
 //! next measurement replaces the budget. The installation of a snapshot, and a leader's entry, *hold* it: it is counted
@@ -35,6 +36,8 @@ use kvorum_types::{Error, Result};
 pub(crate) const SMALL_APPEND_BYTES: u64 = 64 * 1024;
 /// A refusal is reported for this long. The leader repeats its request sooner.
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
+/// The room above the kept space that a node always has after it has freed what it can.
+const MIN_ROOM_BYTES: u64 = 4 << 20;
 
 /// How short of space a node is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -62,7 +65,7 @@ struct BudgetState {
     margin_bytes: u64,
     /// The part of `left_bytes` that deletions must leave on an exhausted disk.
     floor_bytes: u64,
-    /// The part of `left_bytes` that the entries of this node's leaders must leave.
+    /// The part of `left_bytes` that entries must leave for compactions.
     kept_bytes: u64,
     last_refusal: Option<SpaceRefusal>,
     /// The number of installations of snapshots that have ended.
@@ -83,6 +86,21 @@ impl BudgetState {
             *left_bytes -= size_bytes;
         }
         Ok(())
+    }
+
+    /// Checks that an append leaves the kept space. The error is the number of missing bytes.
+    ///
+    /// A leader doesn't know how far its followers are with freeing space, so they must slow it down. But their logs can't
+    /// skip an entry, so this check must not refuse one forever. It therefore counts only [`MIN_ROOM_BYTES`] of a larger
+    /// append, and ends when the node keeps no more than the floor.
+    fn check_kept(&self, size_bytes: u64) -> std::result::Result<(), u64> {
+        let needed_bytes = self.kept_bytes + self.held_bytes + size_bytes.min(MIN_ROOM_BYTES);
+        match self.left_bytes {
+            Some(left_bytes) if self.kept_bytes > self.floor_bytes && needed_bytes > left_bytes => {
+                Err(needed_bytes - left_bytes)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks that `size_bytes` fit, of which `backlog_bytes` are backlog. The error is the number of missing bytes.
@@ -124,7 +142,10 @@ impl DiskBudget {
 
         // Each entry is written twice: to the log, and to the store.
         let mut state = self.0.lock();
-        let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else {
+        let taken = state
+            .check_kept(2 * size_bytes)
+            .and_then(|()| state.take(2 * size_bytes, 2 * backlog_bytes));
+        let Err(missing_bytes) = taken else {
             return Ok(());
         };
         state.last_refusal = Some(SpaceRefusal {
@@ -153,7 +174,7 @@ impl DiskBudget {
 
         // Deletions may use the margin, so none of them count as backlog, even if they are committed.
         let backlog_bytes = 0;
-        state.take(size_bytes, backlog_bytes).is_ok()
+        state.check_kept(size_bytes).is_ok() && state.take(size_bytes, backlog_bytes).is_ok()
     }
 
     /// Holds the space for an entry that a leader on this node is about to propose.
@@ -410,6 +431,23 @@ mod tests {
             [state.take(20, 20), state.take(20, 0), state.take(20, 0)],
             [Err(2), Ok(()), Err(10)]
         );
+    }
+
+    #[test]
+    fn a_follower_leaves_room_for_compactions_but_refuses_no_append_forever() {
+        const MIB: u64 = 1 << 20;
+        let check = |left_mib: u64, kept_mib: u64, size_mib: u64| {
+            let state = BudgetState {
+                left_bytes: Some(left_mib * MIB),
+                kept_bytes: kept_mib * MIB,
+                floor_bytes: 2 * MIB,
+                ..BudgetState::default()
+            };
+            state.check_kept(size_mib * MIB)
+        };
+        assert_eq!([check(14, 12, 2), check(13, 12, 2)], [Ok(()), Err(MIB)]);
+        assert_eq!([check(16, 12, 10), check(15, 12, 10)], [Ok(()), Err(MIB)]);
+        assert_eq!(check(3, 2, 2), Ok(()), "only the floor is kept");
     }
 
     #[test]

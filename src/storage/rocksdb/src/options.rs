@@ -112,7 +112,7 @@ pub struct RocksOptions {
     /// The maximum number of open files.
     pub max_open_files: u32,
     /// The size of the files that compactions create; those of shard histories can be smaller. A compaction
-    /// needs free space for about twelve of them, or for eight flushes and the first level.
+    /// needs free space for about twelve of them.
     pub file_bytes: u64,
 }
 
@@ -237,8 +237,16 @@ impl RocksOptions {
         options.set_target_file_size_base(file_bytes);
         options.set_max_bytes_for_level_base(first_level_bytes);
         options.set_max_bytes_for_level_multiplier(6.0);
-        options.set_level_zero_file_num_compaction_trigger(8);
+        options.set_level_zero_file_num_compaction_trigger(self.level_zero_files());
         options.set_max_compaction_bytes(12 * self.file_bytes);
+    }
+
+    /// The number of flushes after which level 0 is compacted. Together with the first level, they must not exceed the
+    /// space for a compaction, which matters on a small disk.
+    fn level_zero_files(&self) -> i32 {
+        let room_bytes = (12 * self.file_bytes).saturating_sub(self.write_buffer_bytes as u64);
+        let flushes = room_bytes / (self.memtables_bytes() as u64).max(1);
+        flushes.clamp(4, 8) as i32
     }
 
     /// Returns the options of one table of a family.

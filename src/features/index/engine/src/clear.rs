@@ -63,6 +63,7 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
     crate::unique::end(store, id).await?;
 
     let mut range = keyspace::index_version_range(id.0, id.1);
+    let mut max_rows = ROWS_PER_TXN;
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;
         let page = store
@@ -70,7 +71,7 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
                 range.clone(),
                 Direction::Forward,
                 ReadAt::Latest,
-                ROWS_PER_TXN,
+                max_rows,
                 deadline,
             )
             .await?;
@@ -89,6 +90,11 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
                     kind: ErrorKind::Undetermined,
                     ..
                 }) => continue,
+                // Fewer rows may fit on the disk.
+                Err(error) if error.disk_full && max_rows > 1 => {
+                    max_rows /= 2;
+                    continue;
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -17,15 +17,13 @@ use bytes::Bytes;
 use super::lock::{self, Access};
 use super::lock_row::{LockKind, StoredLock};
 use super::record;
-use crate::context::CommandContext;
+use crate::context::{CommandContext, DELETION_STEP_BYTES};
 use kvorum_rows::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
     AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp,
     TxnOutcome,
 };
 
-/// A `ResolveLocks` command writes about this much for deleted ranges, so that it delays other commands only briefly.
-const STEP_BYTES: usize = 768 * 1024;
 /// Deleting a key writes it in this many rows.
 const ROWS_PER_KEY: usize = 5;
 const ROW_HEADER_BYTES: usize = 48;
@@ -182,7 +180,7 @@ fn delete_first_keys(
         let ScannedKey { key, row } = scanned?;
         // The new rows must not keep the buffers of the scan in memory.
         let key = Bytes::copy_from_slice(&key);
-        if examined >= max_rows || size_bytes >= STEP_BYTES {
+        if examined >= max_rows || size_bytes >= DELETION_STEP_BYTES {
             rest = Some(key);
             break;
         }

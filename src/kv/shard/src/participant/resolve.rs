@@ -130,9 +130,11 @@ fn release_committed(
                 continue;
             }
             let writes_before = context.overlay.batch().entries().len();
+            let bytes_before = context.written_bytes();
             write_version(context, &held.key, value.as_ref(), *metadata, commit_ts)?;
-            if let Some(value) = value {
-                refer_to_lock(context, &held, value, writes_before);
+            match value {
+                Some(value) => refer_to_lock(context, &held, value, writes_before),
+                None => context.deletion_bytes += context.written_bytes() - bytes_before,
             }
 
             // A late prepare normally recognises the commit by a version with the transaction's id. For index entries,

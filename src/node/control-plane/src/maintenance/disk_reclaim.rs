@@ -8,6 +8,9 @@
 //! *Discarding* advances the safe point of a shard before its retention has passed, so all replicas lose this history. If that
 //! would not help, a round instead continues the *sweep*: one compaction of the whole store.
 //!
+//! A deletion that is larger than the free space takes many rounds. All of its versions are superseded at its commit
+//! timestamp, so after the first discard, the later ones have *expired* when they are written. A round frees these at once.
+//!
 //! History is normally discarded only while the disk is *full*, and refuses writes. But the user may still be deleting
 //! data when the disk accepts writes again. So a discard on a full disk begins a *follow-up* of ten minutes, in which
 //! history is also discarded while the space is merely *low*.
@@ -27,6 +30,7 @@ use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rows::engine::Engine;
 use kvorum_rows::mvcc::{self, OldVersions};
 use kvorum_rows::shard_history;
+use kvorum_shard::reclaim::MIN_GARBAGE_BYTES;
 use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
@@ -75,6 +79,7 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     let mut reclaimer = DiskReclaimer {
         compactor,
         sweep: None,
+        freed: Vec::new(),
         follow_up_until: Instant::now(),
     };
     let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else {
@@ -91,12 +96,14 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
         let Some(member) = member.upgrade() else {
             return;
         };
-        match reclaimer.round(&member).await {
-            // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a part
-            // of the space that the last round has left, and are then paused until the end of the next one.
-            Ok(()) => member.disk.own.send_modify(LocalDisk::reset_baseline),
-            Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
+        if let Err(error) = reclaimer.round(&member).await {
+            tracing::warn!(%error, "can't free disk space; retrying");
         }
+
+        // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a part of the
+        // space that the last round has left, and are then paused until the end of the next one. This includes a round
+        // that has failed, because its discard may be waiting behind a paused entry.
+        member.disk.own.send_modify(LocalDisk::reset_baseline);
         sleep(PAUSE).await;
         if member.disk.own().level != DiskLevel::Full {
             reclaimer.sweep = None;
@@ -133,6 +140,8 @@ struct ReplicaHistory {
 struct DiskReclaimer {
     compactor: Arc<Compactor>,
     sweep: Option<CompactionSweep>,
+    /// The expired versions that a round has last tried to free.
+    freed: Vec<OldVersions>,
     /// See [`FOLLOW_UP`].
     follow_up_until: Instant,
 }
@@ -151,6 +160,15 @@ impl DiskReclaimer {
             .iter()
             .map(|group| group.state().stored_range().clone())
             .collect();
+
+        // Expired versions need no grace. If they are the same as last time, a read or a snapshot is keeping them.
+        let expired = self.find_expired(&groups).await?;
+        let expired_bytes: u64 = expired.iter().map(|versions| versions.size_bytes).sum();
+        if expired_bytes > MIN_GARBAGE_BYTES && expired != self.freed {
+            self.free(member, &expired).await?;
+            self.freed = expired;
+            return shrink_log(member).await;
+        }
 
         // Find the history that may be discarded. If there is too little, compact instead.
         let began = Instant::now();
@@ -205,6 +223,21 @@ impl DiskReclaimer {
 
     fn is_following_up(&self) -> bool {
         Instant::now() < self.follow_up_until
+    }
+
+    /// Returns the versions that `groups` still store, although their safe points have passed them.
+    async fn find_expired(&self, groups: &[Arc<Group>]) -> Result<Vec<OldVersions>> {
+        let states: Vec<_> = groups.iter().map(|group| group.state()).collect();
+        let search = move |engine: &dyn Engine| {
+            let view = engine.view();
+            let mut expired = Vec::new();
+            for state in states {
+                let shard = state.descriptor.id;
+                expired.extend(mvcc::expired_versions(&*view, shard, state.safe_point)?);
+            }
+            Ok(expired)
+        };
+        self.compactor.on_engine(search).await
     }
 
     /// Returns those of `groups` that have old versions. `ranges` are their keys, in ascending order.
@@ -267,17 +300,27 @@ impl DiskReclaimer {
             .await;
 
         // Free the space even if some leaders have failed, and report their errors afterwards.
+        let versions: Vec<_> = histories
+            .into_iter()
+            .map(|history| history.versions)
+            .collect();
+        self.free(member, &versions).await?;
+        results.into_iter().collect()
+    }
+
+    /// Removes expired versions from the history, and from the files of their keys.
+    async fn free(&self, member: &Member, expired: &[OldVersions]) -> Result<()> {
         self.compactor.publish(member).await?;
         self.compactor.on_engine(|engine| engine.flush()).await?;
         for family in shard_history::FAMILIES {
             self.compactor.compact(family, KeyRange::all()).await?;
         }
-        for ReplicaHistory { versions, .. } in histories {
+        for versions in expired {
             self.compactor
                 .compact_keys(&member.disk, &versions.span, versions.size_bytes)
                 .await?;
         }
-        results.into_iter().collect()
+        Ok(())
     }
 
     /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.

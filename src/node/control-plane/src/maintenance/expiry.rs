@@ -210,9 +210,16 @@ async fn delete(
             lock: lock_deadline,
             command: Instant::now() + COMMAND_TIMEOUT,
         };
-        let outcome = replica
-            .execute_unlocked(id, &operation, None, deadlines)
-            .await?;
+        let executed = replica.execute_unlocked(id, &operation, None, deadlines);
+        let outcome = match executed.await {
+            // Fewer keys may fit on the disk. The next sweep finds the others.
+            Err(error) if error.disk_full && keys.len() > 1 => {
+                keys.truncate(keys.len() / 2);
+                remaining = remaining.min(keys.len() as u64);
+                continue;
+            }
+            result => result?,
+        };
 
         let deleted_keys = match outcome {
             Outcome::Expired { deleted_keys } => deleted_keys,

@@ -14,6 +14,8 @@
 //! A compaction can't tell from the row of a large value whether its version has been superseded. The family
 //! `garbage` lists these values, and each node deletes them with [`delete_values`].
 
+use bytes::Bytes;
+
 use super::family::{decode_ts, history_entry, value_key};
 use super::row::VersionRow;
 use super::row_format::{is_tombstone, tombstone_ts};
@@ -166,21 +168,45 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
             continue;
         };
 
-        let version = OldVersions {
-            span: KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key))),
-            size_bytes: (row.len() + VersionRow::decode(raw)?.stored_bytes()) as u64,
-            newest: superseded_at,
-        };
-        by_range[position] = match by_range[position].take() {
-            Some(earlier) => Some(earlier.merge(version)),
-            None => Some(version),
-        };
+        let version = OldVersions::of_row(&row, key, superseded_at, raw)?;
+        by_range[position] = Some(version.merge(by_range[position].take()));
     }
     Ok(by_range)
 }
 
+/// Returns the versions that `shard` has superseded up to `safe_point`, and that no compaction has removed yet.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn expired_versions(
+    view: &dyn View,
+    shard: ShardId,
+    safe_point: Timestamp,
+) -> Result<Option<OldVersions>> {
+    let mut versions = None;
+    let expired = shard_history::between(shard, Timestamp::ZERO, safe_point);
+    for row in view.scan(Family::History, &expired, Direction::Forward) {
+        let (row, raw) = row?;
+        if let Some((superseded_at, key)) = history_entry(&row) {
+            versions = Some(OldVersions::of_row(&row, key, superseded_at, raw)?.merge(versions));
+        }
+    }
+    Ok(versions)
+}
+
 impl OldVersions {
-    fn merge(self, other: Self) -> Self {
+    /// Describes one row of `history`. `key` is a part of `row`.
+    fn of_row(row: &Bytes, key: &[u8], superseded_at: Timestamp, raw: Bytes) -> Result<Self> {
+        Ok(Self {
+            span: KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key))),
+            size_bytes: (row.len() + VersionRow::decode(raw)?.stored_bytes()) as u64,
+            newest: superseded_at,
+        })
+    }
+
+    fn merge(self, other: Option<Self>) -> Self {
+        let Some(other) = other else { return self };
         let start = self.span.start.min(other.span.start);
         let end = self.span.end.max(other.span.end);
         Self {

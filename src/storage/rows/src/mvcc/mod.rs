@@ -72,8 +72,8 @@ mod tests;
 pub use deleted_spans::{DeletedSpans, WriteGuard};
 pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
 pub use gc::{
-    OldVersions, delete_values, deleted_bytes, has_expired_tombstones, has_expired_values,
-    may_drop_version, old_versions,
+    OldVersions, delete_values, deleted_bytes, expired_versions, has_expired_tombstones,
+    has_expired_values, may_drop_version, old_versions,
 };
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{
