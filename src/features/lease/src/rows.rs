@@ -16,7 +16,7 @@
 //! ```
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use crate::timers::LeaseRecord;
 use kvorum_client::Client;
@@ -32,6 +32,8 @@ const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
 /// The limit after a transaction has not fit on the disk. A deletion needs space for a copy of each small value.
 const MAX_KEYS_ON_FULL_DISK: usize = 512;
+/// The time between two attempts while deletions are paused.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
 const CHECKED_KEYS: usize = 256;
 /// A request that reads this many attachments, or more bytes than this, needs a permit for large leases. It keeps the
@@ -294,6 +296,10 @@ impl LeaseRows<'_> {
                     if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline =>
                 {
                     had_conflict = true
+                }
+                // A full disk pauses deletions until it has freed space. Clients don't repeat a revocation.
+                Err(error) if error.overloaded && Instant::now() + RETRY_PAUSE < self.deadline => {
+                    sleep(RETRY_PAUSE).await;
                 }
                 Err(error) if error.disk_full && max_keys > 1 => {
                     max_keys = (max_keys / 2).min(MAX_KEYS_ON_FULL_DISK);

@@ -88,6 +88,13 @@ impl BudgetState {
         Ok(())
     }
 
+    /// The space above the kept and the held space. Unlimited if the space is unknown.
+    fn room_bytes(&self) -> u64 {
+        self.left_bytes.map_or(u64::MAX, |left_bytes| {
+            left_bytes.saturating_sub(self.kept_bytes + self.held_bytes)
+        })
+    }
+
     /// Checks that an append leaves the kept space. The error is the number of missing bytes.
     ///
     /// A leader doesn't know how far its followers are with freeing space, so they must slow it down. But their logs can't
@@ -192,20 +199,22 @@ impl DiskBudget {
         // Each entry is written twice: to the log, and to the store.
         let needed_bytes = 2 * size_bytes;
         let mut state = self.0.lock();
-        if let Some(left_bytes) = state.left_bytes {
-            let room_bytes = left_bytes.saturating_sub(state.kept_bytes + state.held_bytes);
-            if needed_bytes > room_bytes {
-                return Err(DiskShortage {
-                    needed_bytes,
-                    room_bytes,
-                });
-            }
+        let room_bytes = state.room_bytes();
+        if needed_bytes > room_bytes {
+            return Err(DiskShortage {
+                needed_bytes,
+                room_bytes,
+            });
         }
         state.held_bytes += needed_bytes;
         Ok(EntryReservation(Some(HeldSpace {
             state: self.0.clone(),
             size_bytes: needed_bytes,
         })))
+    }
+
+    pub fn room_bytes(&self) -> u64 {
+        self.0.lock().room_bytes()
     }
 
     pub fn set_kept(&self, kept_bytes: u64) {

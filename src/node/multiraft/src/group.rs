@@ -226,6 +226,11 @@ impl Group {
             .expect("`self` owns the sender");
     }
 
+    /// The disk space that [`reserve_disk_space`](Self::reserve_disk_space) can provide now.
+    pub fn disk_room_bytes(&self) -> u64 {
+        self.env.disk_budget.room_bytes()
+    }
+
     /// Reserves this node's disk space for an entry of `size_bytes`, before it is proposed. Keep the result until the
     /// proposal has ended. Entries of less than 64 KiB always fit.
     ///

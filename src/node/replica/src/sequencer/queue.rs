@@ -31,6 +31,9 @@ pub const MAX_BATCH_COMMANDS: usize = 1024;
 const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
 /// A batch takes no more large commands once their budgets for written rows have this size.
 const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
+/// On a disk with little room, these budgets are limited to one such part of it. The followers may have less room than the
+/// leader, and can't divide an entry.
+const DISK_ROOM_PARTS: u64 = 32;
 
 /// Boxed, because the struct is large, and is moved through three queues.
 pub type BoxedCommand = Box<ShardCommand>;
@@ -302,8 +305,18 @@ impl WaitingCommands {
         fail_all(all.map(|queued| queued.caller), error);
     }
 
-    /// Removes the commands for the next batch.
-    pub fn take_batch(&mut self, now: Instant) -> CommandBatch {
+    /// Removes the commands for the next batch. `disk_room_bytes` is called only if a large command waits.
+    pub fn take_batch(
+        &mut self,
+        now: Instant,
+        disk_room_bytes: impl FnOnce() -> u64,
+    ) -> CommandBatch {
+        let mut max_budgets_bytes = MAX_BUDGETS_BYTES;
+        if !self.large.is_empty() {
+            let part_bytes = disk_room_bytes() / DISK_ROOM_PARTS;
+            max_budgets_bytes = part_bytes.clamp(1, MAX_BUDGETS_BYTES as u64) as usize;
+        }
+
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
         let mut commands = Vec::with_capacity(capacity);
         let mut callers = Vec::with_capacity(capacity);
@@ -314,7 +327,7 @@ impl WaitingCommands {
             let mut budgets_bytes = 0;
             while commands.len() < max_commands
                 && requests_bytes < MAX_REQUESTS_BYTES
-                && budgets_bytes < MAX_BUDGETS_BYTES
+                && budgets_bytes < max_budgets_bytes
                 && let Some(QueuedCommand { command, caller }) = queue.pop_front()
             {
                 if caller.is_gone(now) {
@@ -363,7 +376,7 @@ mod tests {
             receivers.push(receiver);
         }
         drop(receivers.remove(0));
-        let commands = waiting.take_batch(now).commands;
+        let commands = waiting.take_batch(now, || u64::MAX).commands;
         assert_eq!(
             commands
                 .iter()
@@ -371,5 +384,28 @@ mod tests {
                 .collect::<Vec<_>>(),
             [100, 1]
         );
+    }
+
+    #[test]
+    fn large_commands_share_an_entry_only_if_the_disk_has_plenty_of_room() {
+        let mut waiting = WaitingCommands::default();
+        let now = Instant::now();
+        let mut receivers = Vec::new();
+        for unique in 0..100 {
+            let id = RequestId {
+                seen_ts: Timestamp::ZERO,
+                unique,
+            };
+            let command =
+                ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
+            let budget = CommandBudget::SMALL.larger();
+            let deadline = now + Duration::from_secs(1);
+            let (queued, receiver) =
+                QueuedCommand::new(ShardCommand { budget, ..command }, deadline, None);
+            waiting.push(queued);
+            receivers.push(receiver);
+        }
+        let taken = |room_mib: u64| waiting.take_batch(now, || room_mib << 20).commands.len();
+        assert_eq!([0, 30, 128, 100_000].map(taken), [1, 1, 4, 16]);
     }
 }

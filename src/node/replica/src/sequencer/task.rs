@@ -217,7 +217,9 @@ impl SequencerTask {
     /// Gives the next commands their timestamps, evaluates them, and proposes their rows. Doesn't wait for replication.
     async fn run_batch(&mut self, token: LeaderToken) {
         let began = Instant::now();
-        let mut batch = self.waiting.take_batch(began);
+        let mut batch = self
+            .waiting
+            .take_batch(began, || self.group.disk_room_bytes());
         if batch.commands.is_empty() {
             return;
         }
