@@ -320,7 +320,7 @@ impl LessorCall<'_> {
             at => ReadAt::Snapshot(validate::timestamp("revoke_at_ts", at)?),
         };
         let LeaseSnapshot { at, record, .. } =
-            self.check_owner(self.rows.read(self.id, at).await?)?;
+            self.check_owner(self.rows.read_revoked(self.id, at).await?)?;
         let Some(record) = record else {
             return Ok(reply(None, at));
         };

@@ -137,6 +137,24 @@ impl LeaseRows<'_> {
         Ok(snapshot)
     }
 
+    /// Reads the lease that a revocation means, which is the one that existed at `at`.
+    ///
+    /// A full disk may discard that snapshot while it frees the space of the lease's first keys. The current record then
+    /// serves instead if it is unchanged since `at`, or if its deletion has begun anyway.
+    pub async fn read_revoked(&self, id: u64, at: ReadAt) -> Result<LeaseSnapshot> {
+        let (too_old, at) = match (self.read(id, at).await, at) {
+            (Err(error), ReadAt::Snapshot(at)) if error.kind == ErrorKind::TooOld => (error, at),
+            (result, _) => return result,
+        };
+        let lease = self.read(id, ReadAt::Latest).await?;
+        let is_unchanged = lease.changed_at.is_some_and(|changed_at| changed_at <= at);
+        let is_ending = lease.record.as_ref().is_some_and(|record| record.is_ending);
+        if is_unchanged || is_ending {
+            return Ok(lease);
+        }
+        Err(too_old)
+    }
+
     async fn wait_for_permit(&self, semaphore: &FairSemaphore) -> Result<FairPermit> {
         let call = CallMemory::current();
         let acquired = timeout_at(self.deadline, semaphore.acquire(&call)).await;
@@ -297,7 +315,7 @@ impl LeaseRows<'_> {
                 {
                     had_conflict = true
                 }
-                // A full disk pauses deletions until it has freed space. Clients don't repeat a revocation.
+                // A full disk pauses deletions until it has freed space.
                 Err(error) if error.overloaded && Instant::now() + RETRY_PAUSE < self.deadline => {
                     sleep(RETRY_PAUSE).await;
                 }
