@@ -173,7 +173,7 @@ class Query:
 
         Raises:
             InvalidError: The query or the token is invalid, or the index doesn't exist or can't serve the query.
-                Without `allow_incomplete`, also if the index has halted, or a row that it can't index could change the page.
+                Without `allow_incomplete`, also if it has halted, or a row that it can't index could change the page.
             UnavailableError: The index is still being built, or lacked the awaited writes at the deadline.
             TooOldError: The versions at the token's timestamp have been garbage-collected. Start at the first page.
         """
