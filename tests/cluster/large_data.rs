@@ -175,7 +175,10 @@ async fn replace_node(cluster: &mut Cluster) {
 async fn stored_rows(node: &Process, shard: u64) -> Result<(u64, u64), String> {
     let mut service = node.service().await.map_err(|error| error.message)?;
     let reply = service
-        .checksum(ChecksumRequest { shard: Some(shard) })
+        .checksum(ChecksumRequest {
+            shard: Some(shard),
+            compare: false,
+        })
         .await
         .map_err(|status| status.to_string())?;
     let replica = reply

@@ -573,7 +573,7 @@ impl Cluster {
     pub async fn checksums(&self) -> Result<Checksums> {
         let mut shards = Checksums::new();
         for (at, node) in self.nodes.iter().enumerate() {
-            let mut request = tonic::Request::new(ChecksumRequest { shard: None });
+            let mut request = tonic::Request::new(ChecksumRequest::default());
             request.set_timeout(TIMEOUT);
             let reply = node.service().await?.checksum(request).await;
             let reply = reply

@@ -92,13 +92,21 @@ groups:
           summary: "A replica on {{ $labels.instance }} has writes that its leader doesn't have"
           description: "Acknowledged writes may be lost. Keep the data directory of this node."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/forked.md
+      - alert: KvorumDiscardedWrites
+        expr: kvorum_problems{kind="discarded_writes"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} has saved writes that the cluster doesn't have"
+          description: "If the disk of another node was rolled back, they may have been acknowledged."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/forked.md
       - alert: KvorumReplicasDiffer
         expr: max_over_time(kvorum_problems{kind="replicas_differ"}[30m]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "Node {{ $labels.instance }} leads a shard whose replicas differ"
-          description: "No majority has the same data, so reads can be wrong. Keep all data directories."
+          summary: "Node {{ $labels.instance }} has a shard whose replicas differ"
+          description: "No majority has the same data, so the shard refuses requests. Keep all data directories."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/corrupt-data.md
       - alert: KvorumCorruptData
         expr: max_over_time(kvorum_problems{kind="corrupt_data"}[30m]) > 0 or time() - kvorum_rebuild_timestamp_seconds{kind="corrupt_data"} < 1800

@@ -131,6 +131,20 @@ tests:
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/forked.md
   - interval: 1m
     input_series:
+      - series: kvorum_problems{instance="db1", kind="discarded_writes"}
+        values: 0x20 1x60
+    alert_rule_test:
+      - {alertname: KvorumDiscardedWrites, eval_time: 20m}
+      - alertname: KvorumDiscardedWrites
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, kind: discarded_writes}
+            exp_annotations:
+              summary: Node db1 has saved writes that the cluster doesn't have
+              description: If the disk of another node was rolled back, they may have been acknowledged.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/forked.md
+  - interval: 1m
+    input_series:
       - series: kvorum_problems{instance="db1", kind="replicas_differ"}
         values: 0x20 1 0x60
     alert_rule_test:
@@ -140,8 +154,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: db1, kind: replicas_differ}
             exp_annotations:
-              summary: Node db1 leads a shard whose replicas differ
-              description: No majority has the same data, so reads can be wrong. Keep all data directories.
+              summary: Node db1 has a shard whose replicas differ
+              description: No majority has the same data, so the shard refuses requests. Keep all data directories.
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/corrupt-data.md
   - interval: 1m
     input_series:

@@ -48,7 +48,7 @@ impl TestCluster {
     async fn checksums(&self, node: usize) -> Result<Vec<ReplicaChecksum>> {
         let mut client = connect(&self.address(node), TIMEOUT).await?;
         Ok(client
-            .checksum(ChecksumRequest { shard: None })
+            .checksum(ChecksumRequest::default())
             .await?
             .into_inner()
             .replicas)

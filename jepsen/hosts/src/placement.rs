@@ -145,7 +145,7 @@ impl TestCluster {
     pub async fn read_all_rows(&self, node: usize) -> Result<()> {
         connect(&self.address(node), REQUEST_TIMEOUT)
             .await?
-            .checksum(ChecksumRequest { shard: None })
+            .checksum(ChecksumRequest::default())
             .await?;
         Ok(())
     }

@@ -91,8 +91,8 @@ async fn nodes_swap_their_addresses() {
     addresses.rotate_left(1);
     (0..3).for_each(|at| cluster.kill(at));
     for (node, address) in cluster.nodes.iter_mut().zip(addresses) {
+        node.join = vec![address.clone()];
         node.grpc = address;
-        node.join.clear();
         node.start();
     }
     assert_formed(&cluster, 2).await;

@@ -38,7 +38,7 @@ async fn copies_of_running_nodes_are_refused() {
     let (mut cluster, mut copies) = copied_cluster().await;
     cluster.nodes.iter_mut().for_each(Process::start);
     cluster.wait_serving().await;
-    copies[1].join.clear();
+    copies[1].join = vec![copies[1].grpc.clone()];
     copies[2].join = cluster.endpoints();
     for (node, copy) in cluster.nodes.iter().zip(&mut copies) {
         copy.start();
@@ -121,10 +121,10 @@ async fn copies_of_stopped_nodes_never_reach_the_originals() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
-async fn copies_without_join_do_not_wait_for_the_originals() {
+async fn copies_that_list_only_themselves_do_not_wait_for_the_originals() {
     let (mut cluster, mut copies) = copied_cluster().await;
     for copy in &mut copies {
-        copy.join.clear();
+        copy.join = vec![copy.grpc.clone()];
         copy.start();
         copy.wait_state("not_ready").await;
     }

@@ -15,6 +15,66 @@ fn wipe_and_start_without_join(node: &mut Process) {
     node.start();
 }
 
+async fn assert_needs_join(node: &mut Process, expected: &str) {
+    node.start();
+    let code = node.exit().await.code();
+    assert_eq!(code, Some(ErrorKind::Invalid.exit_code().into()));
+    assert!(node.log().contains(expected), "{}", node.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_member_of_a_grown_cluster_has_a_command_that_could_create_another_cluster() {
+    let mut cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    client.put("key", "ours").await.expect("written");
+    let mut second = Process::new(cluster.dir.path(), "second");
+    second.join = cluster.endpoints();
+    let first = &mut cluster.nodes[0];
+    let all = vec![first.grpc.clone(), second.grpc.clone()];
+    assert_needs_join(&mut second, &format!("`--join {}`", all.join(","))).await;
+
+    // Follow the advice.
+    first.kill();
+    first.join.clone_from(&all);
+    first.start();
+    second.start();
+    second.wait_state("serving").await;
+
+    // This is the first node of a cluster that has grown with version 1.
+    first.kill();
+    first.join.clear();
+    assert_needs_join(first, &format!("`--join {}`", second.grpc)).await;
+    first.join = vec![second.grpc.clone()];
+    first.start();
+    let record = client.get("key").await.expect("read");
+    assert_eq!(record.expect("the key exists").value, "ours");
+
+    // It loses its disk while the other node is down.
+    second.kill();
+    first.kill();
+    std::fs::remove_dir_all(&first.data).expect("deleted");
+    first.start();
+    first.wait_state("waiting").await;
+    let (code, text) = command(first, &["--deadline", "300ms", "put", "key", "lost"]).await;
+    assert_eq!(code, 3, "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_cluster_without_its_data_is_not_created_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Process::new(dir.path(), "node-1");
+    let file = serde_json::json!({ "cluster_id": "old", "nodes": [
+        { "id": 1, "pid": 1, "grpc": node.grpc, "http": node.http, "data": node.data, "log": "node-1.log" }
+    ] });
+    std::fs::write(dir.path().join("cluster.json"), file.to_string()).expect("written");
+    let path = dir.path().to_str().expect("UTF-8");
+    let (code, text) = command(&node, &["cluster", "local", "--dir", path]).await;
+    assert!(
+        code == 7 && text.contains("none of its nodes has data"),
+        "{code}: {text}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn a_wiped_founder_gets_no_writes() {

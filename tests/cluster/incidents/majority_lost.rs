@@ -146,7 +146,7 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     );
 
     cluster.nodes[0].data = new.into();
-    cluster.nodes[0].join.clear();
+    cluster.nodes[0].join = vec![cluster.nodes[0].grpc.clone()];
     let recovered = serve(&mut cluster.nodes[0]).await;
     cluster.restart(1);
     cluster.restart(2);

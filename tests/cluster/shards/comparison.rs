@@ -1,16 +1,20 @@
-//! Tests that a replica that differs from the others is found and replaced.
+//! Tests that replicas with wrong data are found, and serve no reads.
 
 use bytes::Bytes;
+use kvorum_health::ProblemKind;
 use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::codec::keyspace;
 
-use crate::support::{Cluster, eventually};
+use crate::incidents::{command, require, runbook, wait_for_problem};
+use crate::support::{Cluster, Process, eventually};
+
+const OFTEN: (&str, &str) = ("KVORUM_COMPARE_INTERVAL", "1s");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn a_replica_with_wrong_data_is_replaced() {
-    let mut cluster = Cluster::start_with(3, 4, &[("KVORUM_COMPARE_INTERVAL", "1s")]).await;
+    let mut cluster = Cluster::start_with(3, 4, &[OFTEN]).await;
     cluster.set_max_moves(2).await;
     let client = cluster.client().await;
     for key in ["1", "a", "b", "z"] {
@@ -63,38 +67,132 @@ async fn a_replica_with_wrong_data_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
-async fn replicas_that_differ_without_a_majority_are_reported() {
-    let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_COMPARE_INTERVAL", "1s")]).await;
+async fn a_leader_of_the_system_shard_with_wrong_data_is_replaced() {
+    let mut cluster = Cluster::start(3, 1).await;
+    cluster.set_max_moves(2).await;
+    let client = cluster.client().await;
+    client.put("a", "value").await.expect("written");
+    cluster.assert_equal_replicas().await;
+
+    // The damaged node has the longest log, so it wins the next election.
+    assert!(cluster.terminate(2).await.success());
+    client.put("b", "value").await.expect("written");
+    cluster.kill(1);
+    assert!(cluster.terminate(0).await.success());
+    let store = cluster.nodes[0].data.join("store");
+    delete_row(&store, keyspace::user_key(b"a"));
+    cluster.nodes[0].start_with(&[OFTEN]);
+    cluster.restart(2);
+    assert_eq!(cluster.system_leader().await, 0);
+    cluster.restart(1);
+
+    eventually("the node has all rows again", async || {
+        let rows = cluster.nodes[0].replica_rows().await;
+        let rows = rows.map_err(|error| error.to_string())?;
+        require(rows.len() == 2, format!("{rows:?}"))
+    })
+    .await;
+}
+
+/// Returns a cluster whose three replicas are known to differ. Only node 2 has both keys. The nodes find this themselves if
+/// they have an `environment`, and otherwise `kvorum checksum` does.
+async fn disputed_cluster(environment: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::start(3, 1).await;
+    cluster.set_max_moves(2).await;
     let client = cluster.client().await;
     for key in ["a", "b"] {
         client.put(key, "value").await.expect("written");
     }
     cluster.assert_equal_replicas().await;
-    for (damaged, key) in [(1, b"a"), (2, b"b")] {
-        assert!(cluster.terminate(damaged).await.success());
-        delete_row(
-            &cluster.nodes[damaged].data.join("store"),
-            keyspace::user_key(key),
+    for at in 0..3 {
+        assert!(cluster.terminate(at).await.success());
+    }
+    for (damaged, key) in [(0, b"a"), (2, b"b")] {
+        let store = cluster.nodes[damaged].data.join("store");
+        delete_row(&store, keyspace::user_key(key));
+    }
+
+    for node in &mut cluster.nodes {
+        node.start_with(environment);
+    }
+    if environment.is_empty() {
+        cluster.wait_serving().await;
+        let (code, text) = command(&cluster.nodes[0], &["checksum", "--wait"]).await;
+        assert!(code == 1 && text.contains("DIFFER"), "{code}: {text}");
+    }
+    for node in &cluster.nodes {
+        wait_for_problem(node, ProblemKind::ReplicasDiffer).await;
+    }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn replicas_refuse_requests_once_an_operator_has_found_that_they_differ() {
+    assert_refuses_requests(&disputed_cluster(&[]).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn replicas_that_differ_without_a_majority_refuse_requests_until_one_is_chosen() {
+    let mut cluster = disputed_cluster(&[OFTEN]).await;
+    assert_refuses_requests(&cluster).await;
+
+    // After the restart, the next comparison is a day away.
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    cluster.nodes.iter_mut().for_each(Process::start);
+    for node in &cluster.nodes {
+        wait_for_problem(node, ProblemKind::ReplicasDiffer).await;
+    }
+    assert_refuses_requests(&cluster).await;
+    let table = runbook::run(&cluster, "corrupt-data#Compare the replicas", &[]).await;
+    assert!(table.contains("DIFFER"), "{table}");
+
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    let (data, new) = (path("node-2"), path("new"));
+    let recover = ["cluster", "recover", "--data", &data, "--into", &new];
+    for options in [["--yes", "--allow-missing"], ["--yes", "--trust=1"]] {
+        let (code, text) = command(&cluster.nodes[0], &[&recover[..], &options].concat()).await;
+        assert!(code == 2 && text.contains("--trust"), "{code}: {text}");
+    }
+    let (_, text) = command(&cluster.nodes[0], &["doctor", "--data", &data]).await;
+    assert!(text.contains("replicas_differ"), "{text}");
+
+    let variables = [("NODE", "2"), ("NEW_DATA", "new")];
+    runbook::run(&cluster, "corrupt-data#Choose a replica", &variables).await;
+    let mut recovered = Process::new(cluster.dir.path(), "new");
+    recovered.start();
+    recovered.wait_state("serving").await;
+    assert_eq!(command(&recovered, &["put", "c", "value"]).await.0, 0);
+    assert_eq!(recovered.replica_rows().await.expect("read").len(), 3);
+}
+
+async fn assert_refuses_requests(cluster: &Cluster) {
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    std::fs::write(path("script"), "get a\nput c value\n").expect("written");
+    let requests: [&[&str]; 9] = [
+        &["get", "a", "--policy=leader"],
+        &["get", "a", "--policy=balanced"],
+        &["get", "a", "--level=bounded"],
+        &["scan"],
+        &["scan", "--level=bounded"],
+        &["txn", &path("script")],
+        &["add", "a", "1"],
+        &["watch", "--since=scan", "--limit=1"],
+        &["backup", "create", &path("backup")],
+    ];
+    for (node, request) in cluster.nodes.iter().cycle().zip(requests) {
+        let (code, text) = command(node, request).await;
+        assert!(
+            code == 8 && text.contains("kvorum cluster recover --trust"),
+            "{request:?} ends with {code}: {text}"
         );
     }
-    cluster.restart(1);
-    cluster.restart(2);
-
-    eventually("the leader reports the difference", async || {
-        let leader = &cluster.nodes[cluster.system_leader().await];
-        let problems = leader
-            .status()
-            .await
-            .map_err(|error| error.to_string())?
-            .problems;
-        let is_reported = problems
-            .iter()
-            .any(|problem| problem.kind == "replicas_differ");
-        is_reported
-            .then_some(())
-            .ok_or_else(|| format!("{problems:?}"))
-    })
-    .await;
+    for node in &cluster.nodes {
+        let error = node.replica_rows().await.expect_err("refused");
+        assert_eq!(error.kind, kvorum::ErrorKind::Corrupt, "{error}");
+    }
 }
 
 /// Deletes the newest version of a key from the store of a node that isn't running.

@@ -19,6 +19,16 @@ use crate::writers::Writers;
 const SHARDS: u32 = 4;
 
 impl Cluster {
+    /// Starts a single node, and restarts it with `--join`, so that it accepts other nodes.
+    async fn start_single_to_grow() -> Self {
+        let mut cluster = Self::start_single().await;
+        cluster.kill(0);
+        cluster.nodes[0].join = cluster.endpoints();
+        cluster.restart(0);
+        cluster.wait_serving().await;
+        cluster
+    }
+
     /// Starts another node, which joins the cluster.
     async fn add_node(&mut self) {
         self.add_node_with(&[]).await;
@@ -445,7 +455,7 @@ async fn a_crash_at_each_step_of_a_change_leaves_all_replicas() {
 /// A single node grows into a cluster. Its data first moves to a second node, and later has three replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_grows_to_a_cluster_and_moves_to_other_nodes() {
-    let mut cluster = Cluster::start_single().await;
+    let mut cluster = Cluster::start_single_to_grow().await;
     let client = cluster.client().await;
     client.put("key", "1").await.expect("written");
     cluster.add_node().await;
@@ -478,7 +488,7 @@ async fn a_single_node_grows_to_a_cluster_and_moves_to_other_nodes() {
 #[ignore = "slow: run scripts/test --all"]
 async fn a_removed_node_joins_again_only_if_it_is_started_with_rejoin() {
     const REJOIN: &[(&str, &str)] = &[("KVORUM_REJOIN", "true")];
-    let mut cluster = Cluster::start_single().await;
+    let mut cluster = Cluster::start_single_to_grow().await;
     cluster.add_node_with(REJOIN).await;
     eventually("the node has checked its state", async || {
         let log = cluster.nodes[1].log();

@@ -54,7 +54,11 @@ pub async fn proxy(hosts: &SimulatedHosts, node: usize, id: u64) -> Result<Strin
         .connection()
         .status(&endpoint)
         .await
-        .is_ok_and(|status| status.problems.is_empty())
+        .is_ok_and(|status| {
+            // This warning remains long after the crash that has caused it.
+            let mut kinds = status.problems.iter().map(|problem| &problem.kind);
+            kinds.all(|kind| kind == "discarded_writes")
+        })
     {
         return Err(no_target("the node behind the proxy was not healthy"));
     }

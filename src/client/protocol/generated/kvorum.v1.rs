@@ -5738,6 +5738,10 @@ pub struct ChecksumRequest {
     /// node.
     #[prost(uint64, optional, tag = "1")]
     pub shard: ::core::option::Option<u64>,
+    /// Instead of returning checksums, the node compares the replicas of those of the shards that it leads. Replicas
+    /// that it finds to differ then refuse reads.
+    #[prost(bool, tag = "2")]
+    pub compare: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChecksumReply {

@@ -52,10 +52,12 @@ problem_kinds! {
     LostState = "lost_state", NotReady, "lost-state";
     /// A replica has applied writes that its leader doesn't have.
     Forked = "forked", NotReady, "forked";
+    /// The node has saved writes that its leader doesn't have, and that may have been acknowledged.
+    DiscardedWrites = "discarded_writes", Warning, "forked";
     /// Stored data can't be read, or differs from that of the other replicas.
     CorruptData = "corrupt_data", NotReady, "corrupt-data";
-    /// The replicas of a shard differ, and no majority shows which is right. The shard's leader reports this.
-    ReplicasDiffer = "replicas_differ", Warning, "corrupt-data";
+    /// The replicas of a shard differ, and no majority shows which is right. The shard refuses requests.
+    ReplicasDiffer = "replicas_differ", NotReady, "corrupt-data";
     /// A replica has stopped after an internal error.
     ReplicaStopped = "replica_stopped", NotReady, "stalled";
     /// Operations on the disk hang, or are much slower than on the other nodes.

@@ -67,6 +67,20 @@ impl EntrySummary {
     }
 }
 
+/// Returns the key and the staged value of a row in the family `lock`, or `None` if it is not a write lock. The value is
+/// `None` for a deletion.
+///
+/// # Errors
+///
+/// `Corrupt` if the row can't be decoded.
+pub fn prepared_write(row: &Bytes, lock: &[u8]) -> Result<Option<(Bytes, Option<Bytes>)>> {
+    let lock = lock_row::decode(row, lock)?;
+    match lock.kind {
+        lock_row::LockKind::Write { value, .. } => Ok(Some((lock.key, value))),
+        _ => Ok(None),
+    }
+}
+
 fn stores_data(row: &BatchEntry) -> Result<bool> {
     let BatchEntry::Put(family, key, value) = row else {
         return Ok(false);

@@ -70,7 +70,7 @@ pub use command::ShardCommand;
 pub use constraints::WriteConstraints;
 pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
 pub use entry_rows::EntryRows;
-pub use entry_summary::EntrySummary;
+pub use entry_summary::{EntrySummary, prepared_write};
 pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;

@@ -3,7 +3,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`lifecycle`] | the states of a node, from waiting for its cluster to shutting down; begin here |
-//! | [`identity`], [`store`] | the files of the data directory |
+//! | [`identity`], [`store`], [`discarded_writes`] | the files of the data directory |
 //! | [`membership`] | founding, finding and joining a cluster, and rebuilding a damaged node |
 //! | [`running_member`] | assembles a member, and starts its tasks |
 //! | [`replica_manager`] | starts and removes the replicas of this node |
@@ -17,6 +17,7 @@
 #![allow(missing_docs, rustdoc::private_intra_doc_links)]
 
 pub mod consumer_lag;
+mod discarded_writes;
 pub mod identity;
 mod leadership_transfer;
 pub mod lifecycle;

@@ -59,8 +59,10 @@ pub struct NodeLifecycle {
     member: watch::Sender<Option<Arc<RunningMember>>>,
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
-    /// Set if the store has stopped accepting writes before the node became a member.
-    store_failure: SetOnce<Error>,
+    /// Set if the node can't become a member: its store has stopped accepting writes, or the cluster accepts no nodes.
+    join_failure: SetOnce<Error>,
+    /// Cancelled when a new node has tried each of its `join` addresses once, or has no need to.
+    first_join_attempt: CancellationToken,
     /// The memory for the calls on all ports.
     pub memory: Arc<MemoryLimit>,
     pub diagnostics: OnceLock<DiagnosticsSource>,
@@ -92,7 +94,8 @@ impl NodeLifecycle {
             own,
             member: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::new(()),
-            store_failure: SetOnce::new(),
+            join_failure: SetOnce::new(),
+            first_join_attempt: CancellationToken::new(),
             started: Instant::now(),
             stopping: CancellationToken::new(),
         })
@@ -105,6 +108,7 @@ impl NodeLifecycle {
     ///
     /// `Corrupt` if stored data can't be read.
     pub async fn start(self: &Arc<Self>) -> Result<()> {
+        let attempt = self.first_join_attempt.clone().drop_guard();
         match self.membership.get().copied() {
             Some(membership) => self.run(membership, Vec::new()).await,
             None if self.config.join.is_empty() => self.bootstrap_alone().await,
@@ -114,7 +118,7 @@ impl NodeLifecycle {
                      {:?} belongs to a cluster",
                     self.config.join
                 );
-                task::spawn(self.clone().join_with_retries());
+                task::spawn(self.clone().join_with_retries(attempt));
                 Ok(())
             }
         }
@@ -289,11 +293,10 @@ impl NodeLifecycle {
 
     /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
     pub async fn failed(&self) -> Error {
-        // Until the node is a member, only its store can fail.
         let running = tokio::select! {
             biased;
             running = self.wait_until_member() => running,
-            error = self.store_failure.wait() => return self.write_failure(error),
+            error = self.join_failure.wait() => return error.clone(),
         };
 
         let member = &running.member;

@@ -166,6 +166,7 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
             format!("the replica of shard {shard} differs from the other replicas"),
             "check the memory and the disks. kvorum replaces the replica: see `kvorum cluster events`",
         ),
+        ReplicaOutage::Disputed => replicas_differ(shard),
         ReplicaOutage::Stopped => Problem::new(
             ProblemKind::ReplicaStopped,
             format!("the replica of shard {shard} has stopped"),
@@ -173,6 +174,16 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
         ),
     };
     Some(problem.of_shard(shard))
+}
+
+/// Returns the problem of a disputed shard.
+pub(crate) fn replicas_differ(shard: ShardId) -> Problem {
+    let message = format!(
+        "the replicas of shard {shard} differ, and no majority has the same data, so the shard refuses reads and writes"
+    );
+    let fix = "keep all data directories. Compare the replicas with `kvorum checksum`, stop the nodes, and choose one \
+               with `kvorum cluster recover --trust NODE`";
+    Problem::new(ProblemKind::ReplicasDiffer, message, fix).of_shard(shard)
 }
 
 /// Describes the damage of `node`.
@@ -196,7 +207,8 @@ pub fn of_damage(node: NodeId, damage: &NodeDamage) -> Problem {
         DamageKind::Forked => problem(
             ProblemKind::Forked,
             "has acknowledged writes that the cluster has lost",
-            "stop the node, save its rows with `kvorum backup create LOCATION --data DIR`, and start it with an empty directory",
+            "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, move the \
+             directory away, and start the node again",
         ),
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use crate::discarded_writes;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim;
 use crate::maintenance::{expiry, gc};
@@ -172,6 +173,10 @@ impl RunningMember {
         if !config.in_memory {
             let disk = self.member.disk.clone();
             monitor = Some(DiskMonitor::start(&self.member.context, disk, config).await);
+        }
+
+        if !config.in_memory {
+            self.spawn(discarded_writes::attach(&self.member, &config.data_dir));
         }
 
         let opened = self.replicas.open_all().await;

@@ -30,7 +30,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     problems.extend(protected_history::problems(&member.protections));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));
-    problems.extend(crate::placement::comparison::problem(member.replicas()));
+    problems.extend(member.discarded_writes.lock().clone());
     problems.extend(addresses::problem(member.multiraft()));
     problems.extend(foreign_cluster::problem(member));
     problems.extend(member.clocks.problems());
@@ -42,7 +42,11 @@ pub fn problems(member: &Member) -> Vec<Problem> {
 /// replicas. In a *rebuild*, a damaged node joins the cluster again, and its old replicas are replaced.
 fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     if member.is_removed() {
-        let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
+        let fix = if member.discarded_writes.lock().is_some() {
+            "stop the node (`systemctl stop kvorum`), and keep its data directory until you have checked its discarded writes"
+        } else {
+            "stop the node (`systemctl stop kvorum`), and delete its data directory"
+        };
         let removed = Problem::new(
             ProblemKind::NotMember,
             "the node was removed from its cluster",

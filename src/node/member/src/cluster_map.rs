@@ -22,6 +22,7 @@ use crate::node_context::NodeContext;
 use kvorum_multiraft::Group;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::Protobuf;
+use kvorum_rows::engine::View;
 use kvorum_rows::mvcc;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
@@ -207,7 +208,8 @@ pub fn registry(system: &Group) -> Result<Vec<NodeRecord>> {
 
 fn read_all<T: codec::Stored>(system: &Group, range: KeyRange, what: &str) -> Result<Vec<T>> {
     // The result may be out of date anyway, so the locks of unfinished transactions don't matter.
-    let rows = applied_rows(system, &range, usize::MAX)?;
+    // These rows only lead to replicas, so they are needed even if the system shard is disputed.
+    let rows = latest_rows(&*system.replica().diagnostic_view()?, &range, usize::MAX)?;
     rows.iter()
         .map(|(_, value)| codec::decode(value, what))
         .collect()
@@ -219,9 +221,11 @@ pub(crate) fn applied_rows(
     range: &KeyRange,
     max_rows: usize,
 ) -> Result<Vec<(Bytes, Bytes)>> {
-    let replica = group.replica();
-    let view = replica.view()?;
-    let mut scan = mvcc::scan(&*view, range, Direction::Forward, Timestamp::MAX);
+    latest_rows(&*group.replica().view()?, range, max_rows)
+}
+
+fn latest_rows(view: &dyn View, range: &KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+    let mut scan = mvcc::scan(view, range, Direction::Forward, Timestamp::MAX);
     let mut rows = Vec::new();
     while rows.len() < max_rows
         && let Some(scanned) = scan.next()
@@ -230,7 +234,7 @@ pub(crate) fn applied_rows(
 
         // A deleted key has a version without a value.
         if let Some(row) = row
-            && let Some(value) = row.load(&*view, &key)?.value
+            && let Some(value) = row.load(view, &key)?.value
         {
             rows.push((key, value));
         }

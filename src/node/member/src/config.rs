@@ -60,7 +60,7 @@ pub struct NodeConfig {
     pub temporal: Option<String>,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
     /// cluster, or until `kvorum cluster init` includes the new node. If empty, a new node bootstraps a
-    /// single-node cluster.
+    /// single-node cluster, which accepts no other nodes. Every node of a larger cluster needs these addresses.
     pub join: Vec<String>,
     /// If the node starts after or during its removal from the cluster, it deletes its data once it is removed, and joins
     /// as a new node. It does so only if it has handed over all its replicas.

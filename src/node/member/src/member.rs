@@ -76,6 +76,8 @@ pub struct Member {
     pub redundancy: parking_lot::Mutex<KnownRedundancy>,
     is_removed: AtomicBool,
     pub rebuild: parking_lot::Mutex<RebuildProgress>,
+    /// Set while the data directory has discarded writes that an operator should check.
+    pub discarded_writes: parking_lot::Mutex<Option<Problem>>,
 
     // Copies of records in the system shard.
     /// Whether this node's replica of the system shard contains the record of an unfinished restore.
@@ -117,6 +119,7 @@ impl Member {
             redundancy: parking_lot::Mutex::default(),
             is_removed: AtomicBool::new(false),
             rebuild: parking_lot::Mutex::default(),
+            discarded_writes: parking_lot::Mutex::default(),
 
             is_restoring: AtomicBool::new(false),
             last_backup: parking_lot::Mutex::default(),

@@ -2,8 +2,8 @@
 //!
 //! A [`Group`](crate::Group) outlives its cores: after a failure, `supervision` starts a new one.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -19,6 +19,7 @@ use super::health::LivenessTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
 use super::log::cache::LogCacheBudget;
+use super::log::discarded::{DiscardContext, DiscardHandler};
 use super::log::reader::Log;
 use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
 use super::log::writer::LogWriter;
@@ -44,6 +45,7 @@ pub(super) struct Env {
     pub log_caches: LogCacheBudget,
     /// Limits the size of the large entries that are being applied.
     pub large_applies: ByteSemaphore,
+    pub discard_handler: OnceLock<DiscardHandler>,
     pub disk_budget: DiskBudget,
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
@@ -106,6 +108,8 @@ pub(super) struct RaftCore {
     is_first_on_node: bool,
     /// The last entry that the log showed as committed when the core was started.
     pub committed_at_start: Option<LogId>,
+    /// The last entry at the start, until it has been compared with a leader's log; see `health::reused_ids`.
+    pub unverified_entry: parking_lot::Mutex<Option<LogId>>,
     /// The number of leadership transfers in progress. The group must not hibernate during a transfer.
     pub active_transfers: AtomicUsize,
     /// Whether the replica sends heartbeats while it leads; see `hibernation::timers`.
@@ -165,6 +169,14 @@ impl RaftCore {
             let log = log_store.log();
             log.cache_budget.get_or_init(|| env.log_caches.clone());
             log.large_applies.get_or_init(|| env.large_applies.clone());
+            if let Some(handler) = env.discard_handler.get() {
+                log.discard_context.get_or_init(|| DiscardContext {
+                    handler: Arc::clone(handler),
+                    node: env.node_id,
+                    last_at_start: log.state.lock().last,
+                });
+            }
+            let unverified_entry = log.bounds().and_then(|(_, last)| log.id_at(last));
             let machine_dropped = machine.dropped.clone();
             let network = NetworkFactory {
                 transport: Arc::clone(&env.transport),
@@ -188,6 +200,7 @@ impl RaftCore {
                 log,
                 is_first_on_node,
                 committed_at_start: env.writer.segments.committed(shard),
+                unverified_entry: parking_lot::Mutex::new(unverified_entry),
                 active_transfers: AtomicUsize::new(0),
                 sends_heartbeats: AtomicBool::new(true),
                 machine_dropped,

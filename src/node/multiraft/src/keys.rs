@@ -34,6 +34,8 @@ pub enum RecordKind {
     Removing = 6,
     /// Marks a replica that differs from the other replicas. Deleted when a snapshot replaces its data.
     Diverged = 7,
+    /// Marks a replica of a shard whose replicas differ without a majority.
+    Disputed = 8,
 }
 
 /// Returns the key of a group's record.

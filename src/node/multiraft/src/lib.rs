@@ -53,6 +53,7 @@
 //! - `failover`: replaces leaders that have failed, or whose disk hangs or is full.
 //! - `suspend_detector`: detects that the machine was suspended, for the age of bounded reads.
 //! - `log::purge`: limits the size of the logs.
+//! - `log::discarded`: saves the writes of entries that a newer leader doesn't have.
 //! - `log::catch_up`: keeps the entries that absent replicas need.
 //! - `disk_budget`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
@@ -108,6 +109,7 @@ pub use kvorum_raft_log::{
     DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog,
 };
 pub use leadership::{LeaderToken, Leadership, ReadIndex};
+pub use log::discarded::{DiscardHandler, DiscardedEntries, DiscardedWrite};
 pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
 pub use log::writer::LogWriter;

@@ -22,7 +22,8 @@ use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::EmptyNode;
 
-use super::{CopyProgress, Group, TypeConfig, Vote};
+use super::health::{CommonEntry, CommonEntryQuery};
+use super::{CopyProgress, Group, LogId, TypeConfig, Vote};
 use kvorum_types::{Error, ErrorKind, NodeId, Result};
 
 /// The members of a group, as known to one of its replicas. The last change may not be committed yet.
@@ -61,9 +62,10 @@ pub(crate) fn has_majority(
 pub struct RemovalVote {
     pub(crate) vote: Vote,
     /// With `lineage`, this shows the removed node whether the group has all of its writes.
-    pub(crate) last_applied: Option<crate::LogId>,
+    pub(crate) last_applied: Option<LogId>,
     /// The first entry of each recent leader in the group's log, which shows who wrote each index.
     pub(crate) lineage: crate::Lineage,
+    pub(crate) common_entry: CommonEntry,
 }
 
 impl Group {
@@ -83,8 +85,14 @@ impl Group {
         }
     }
 
+    /// Returns the id of the last entry in this replica's log.
+    pub fn last_entry(&self) -> Option<LogId> {
+        self.core().log.state.lock().last
+    }
+
     /// Returns this leader's vote, which contains its term, if `node` is not a member of the group. Returns
     /// `None` if the node is a member, if its removal is not committed yet, or if it is being added.
+    /// `last_entry` is the last entry of the node's replica.
     ///
     /// A removed node must store this vote, so that it no longer follows leaders of earlier terms. These
     /// leaders may still count the node as a member.
@@ -93,7 +101,11 @@ impl Group {
     ///
     /// The errors of [`ensure_leader`](Self::ensure_leader), because only the leader knows the current
     /// members.
-    pub async fn removal_vote(&self, node: NodeId) -> Result<Option<RemovalVote>> {
+    pub async fn removal_vote(
+        &self,
+        node: NodeId,
+        last_entry: Option<LogId>,
+    ) -> Result<Option<RemovalVote>> {
         self.ensure_leader().await?;
         let applied = self.replica().applied();
         let is_applied_member = applied.membership.membership().get_node(&node).is_some();
@@ -109,7 +121,16 @@ impl Group {
             return Ok(None);
         }
 
+        let common_entry = match last_entry {
+            Some(last_entry) => {
+                let leader = vote.leader_id;
+                self.common_entry(CommonEntryQuery { leader, last_entry })
+                    .await?
+            }
+            None => CommonEntry::Unknown,
+        };
         Ok(Some(RemovalVote {
+            common_entry,
             vote,
             last_applied: applied.last_log_id,
             lineage: applied.lineage.clone(),

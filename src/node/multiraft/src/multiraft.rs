@@ -25,7 +25,7 @@ use futures::{StreamExt, TryStreamExt};
 use super::core::Env;
 use super::hibernation;
 use super::storage::bootstrap;
-use super::{Group, NewShard, StoredVersion, Vote};
+use super::{DiscardHandler, Group, NewShard, StoredVersion, Vote};
 use crate::registry::GroupRegistry;
 use kvorum_platform::reached;
 use kvorum_platform::{ErasedBox, task};
@@ -44,6 +44,12 @@ pub struct MultiRaft {
 }
 
 impl MultiRaft {
+    /// Sets the handler for the writes that replicas discard. Call this once, before any group is started.
+    pub fn on_discard(&self, handler: DiscardHandler) {
+        let is_first = self.env.discard_handler.set(handler).is_ok();
+        assert!(is_first, "a node has one handler for discarded writes");
+    }
+
     /// Starts every group on disk that is not running yet. Call [`on_call`](Self::on_call) first: without a
     /// handler, the `MultiRaft` refuses all calls.
     ///
@@ -248,6 +254,7 @@ impl MultiRaft {
             return Ok(());
         };
 
+        group.replica().check_undisputed()?;
         group.stop().await;
         group.replica().close();
 
@@ -288,7 +295,8 @@ impl MultiRaft {
     /// # Errors
     ///
     /// `Invalid` if this node has no replica of the shard. The errors of `is_removed`, in which case the
-    /// replica is kept. `Unavailable` if the replica has the only copy of a committed entry. Errors of the engine.
+    /// replica is kept. `Unavailable` if the replica has the only copy of a committed entry. `Corrupt` if its
+    /// shard is disputed. Errors of the engine.
     pub async fn remove_replica(
         &self,
         shard: ShardId,
@@ -304,11 +312,18 @@ impl MultiRaft {
         let Some(removal) = is_removed().await? else {
             return Ok(false);
         };
-        group.check_removal(committed, &removal)?;
+        group.check_removal(committed, &removal).await?;
 
         // Ask again when the replica can no longer acknowledge anything.
         group.stop().await;
-        let removal = match is_removed().await {
+        let confirm = async {
+            let removal = is_removed().await?;
+            if let Some(removal) = &removal {
+                group.save_before_removal(removal).await?;
+            }
+            Ok::<_, Error>(removal)
+        };
+        let removal = match confirm.await {
             Ok(Some(removal)) => removal,
             Ok(None) => {
                 self.restart_replica(shard).await;

@@ -195,6 +195,11 @@ impl GroupRegistry {
                 let answer = core.raft.pre_vote(request).await.map_err(stopped)?;
                 codec::encode_message(&answer)
             }
+            FrameKind::CommonEntry => {
+                let query = decode_request(&body, "a query for a common entry")?;
+                let group = self.find(group_field)?;
+                codec::encode_message(&group.common_entry(query).await?)
+            }
             FrameKind::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig> =
                     decode_request(&body, "a transfer request")?;

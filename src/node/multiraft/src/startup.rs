@@ -143,6 +143,7 @@ fn connect(config: MultiRaftConfig, store: OpenedStore, closing: CancellationTok
         writer: store.writer,
         log_caches: LogCacheBudget::new(timing.log_caches_bytes),
         large_applies: ByteSemaphore::new(timing.log_caches_bytes),
+        discard_handler: Default::default(),
         disk_budget: DiskBudget::default(),
         transport,
         snapshot_sender,

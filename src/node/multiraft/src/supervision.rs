@@ -3,8 +3,8 @@
 //! A *core* is a running openraft instance. openraft stops it permanently after any storage error or panic. The supervisor
 //! publishes the failure, then restarts the core from disk with exponential backoff.
 //!
-//! While the core runs, the supervisor publishes changes of the leadership. On a leader, it also writes *commit notes*:
-//! records in the log that say how far the leader has committed. Applied rows stay in memory for a while, so after a
+//! While the core runs, the supervisor publishes changes of the leadership. It also writes *commit notes*:
+//! records in the log that say how far the group has committed. Applied rows stay in memory for a while, so after a
 //! crash only such a note shows which entries were acknowledged to clients.
 
 use std::sync::Arc;
@@ -26,8 +26,7 @@ const RESTART_MAX: Duration = Duration::from_secs(60);
 /// again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// The shortest time between two commit notes. Entries that are committed during this pause are covered by the next note,
-/// which is written at the first change of the core's metrics after the pause. Such a change comes even without further
-/// writes, because each heartbeat changes the metrics of a leader.
+/// which is written at its end.
 const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
@@ -142,24 +141,17 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
 
         // Winning the election makes a replica the leader in Raft. It gets its token, and may serve requests, only
         // later: when it has applied an entry of its own leadership.
-        let is_elected = current.state.is_leader();
-        let is_serving_leader = current.leadership.token().is_some();
+        let awaits_token = current.state.is_leader() && current.leadership.token().is_none();
 
-        if is_serving_leader && Instant::now() >= next_note {
-            let has_written_note = group.note_commit();
-            if has_written_note {
-                next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
-            }
+        let may_note = !awaits_token && Instant::now() >= next_note;
+        if may_note && group.note_commit() {
+            next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
         }
         group.publish(current.leadership);
 
-        // The next iteration needs new `metrics`, but these change several times for each entry. To save wakeups, first
-        // wait on `server_metrics`, which changes rarely, for as long as only a new role could matter:
-        //
-        // 1. A replica that is not elected has nothing to do until its role, vote or leader changes.
-        // 2. A serving leader in the pause after a note has nothing to do until such a change, or the end of the pause.
-        // 3. Any other leader is waiting for its token or for a new commit. Only `metrics` shows these, so it skips
-        //    this wait.
+        // The next iteration needs new `metrics`, but these change several times for each entry. To save wakeups in the
+        // pause after a note, wait on `server_metrics` instead, which shows only a new role, vote or leader. A leader
+        // that is waiting for its token skips this wait.
         //
         // If the core ends, both channels are closed, which ends all waits.
         let new_role = server_metrics.wait_until(|new| {
@@ -167,10 +159,15 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
                 || new.vote != current.vote
                 || new.current_leader != current.leader
         });
-        if !is_elected {
-            new_role.await.ok();
-        } else if is_serving_leader && Instant::now() < next_note {
+        let is_paused = !awaits_token && Instant::now() < next_note;
+        if is_paused {
             timeout_at(next_note, new_role).await.ok();
+        }
+
+        // A commit that this iteration has seen during a pause still needs its note, even if nothing else changes.
+        let has_skipped_note = is_paused && !may_note;
+        if has_skipped_note && Instant::now() >= next_note {
+            continue;
         }
         if metrics.changed().await.is_err() {
             return "the Raft core ended without an error, probably because of a panic".to_string();

@@ -57,6 +57,7 @@ pub enum CallKind {
     Clock = 70,
     Retire = 80,
     Redundancy = 81,
+    Disputed = 82,
 }
 
 impl CallKind {
@@ -90,6 +91,7 @@ impl CallKind {
             | Self::Checksum
             | Self::Sample
             | Self::Diverged
+            | Self::Disputed
             | Self::DiscardVersions => PeerCallClass::Maintenance,
             Self::GetRules | Self::ChangeRules => PeerCallClass::Access,
             Self::EtcdRecord | Self::EtcdList => PeerCallClass::Etcd,

@@ -235,6 +235,8 @@ impl Replica {
         deadline: Instant,
     ) -> Result<LeaderReply<u64>> {
         let token = self.leader_token()?;
+        // The follower may not know of the dispute yet.
+        self.group.replica().check_undisputed()?;
         self.batches_needed_by(need).wait(deadline).await?;
 
         // Determine the index after the wait, so that it includes the batches that were waited for. Allow some

@@ -63,8 +63,6 @@ pub struct Replica {
     /// index.
     pub recent_reads: KeySampler,
     pub recent_writes: KeySampler,
-    /// The ranges in which the last comparison found no majority of equal replicas.
-    pub disputed_ranges: Mutex<Vec<kvorum_types::KeyRange>>,
 }
 
 /// The state that all replicas of a node share.
@@ -110,7 +108,6 @@ impl Replica {
             counted_spans: Arc::default(),
             recent_reads: KeySampler::default(),
             recent_writes: KeySampler::default(),
-            disputed_ranges: Mutex::default(),
         }
     }
 

@@ -49,7 +49,8 @@ impl Node {
     /// # Errors
     ///
     /// `Corrupt` if the data directory is damaged or incomplete; `Invalid` for an
-    /// invalid address, an unusable certificate, or a public address without TLS; `Unavailable` if another process uses the directory or the port; `Denied` if the
+    /// invalid address, an unusable certificate, a public address without TLS, or if a cluster of several nodes would have
+    /// one without [`NodeConfig::join`]; `Unavailable` if another process uses the directory or the port; `Denied` if the
     /// version of the directory is not one of [`NodeConfig::supported_versions`].
     pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -89,14 +90,16 @@ impl Node {
 
             spawn_background_tasks(&core);
             let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
-            Ok(Self {
+            let node = Self {
                 core,
                 gateway,
                 grpc_addr: addr,
                 etcd_addr,
                 temporal_addr,
                 server,
-            })
+            };
+            node.core.check_first_join_attempt().await?;
+            Ok(node)
         })
     }
 
@@ -138,6 +141,7 @@ impl Node {
     ///   data directory. A node asks for this only while this method runs.
     /// - `Denied`: the data directory and the nodes in [`NodeConfig::join`] belong to different clusters, and no
     ///   other member of this node's cluster is running. Or this node is a copy of a node that is running.
+    /// - `Invalid`: this node is new, and the only node of the cluster accepts no others, because it has no `join` addresses.
     pub async fn failed(&self) -> Error {
         self.core.failed().await
     }

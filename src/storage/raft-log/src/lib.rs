@@ -276,7 +276,7 @@ impl SegmentLog {
         }
     }
 
-    /// The last entry that this node has noted as committed while it led the group.
+    /// The last entry that this node has noted as committed.
     pub fn committed(&self, group: ShardId) -> Option<LogId> {
         self.index.read().groups.get(&group)?.committed
     }

@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::time::{Duration, Instant};
+use tokio_util::sync::DropGuard;
 
 use super::NodeLifecycle;
 use crate::identity::{self, Identity, Membership};
@@ -29,12 +30,16 @@ use kvorum_types::{ClusterVersion, Error, ErrorKind, KeyRange, NodeId, Result};
 
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a start waits for the first attempt to join. After a later refusal, the running node stops.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of trying one `join` address.
 enum JoinOutcome {
     Joined,
     /// The node at the address doesn't belong to a cluster, or is this node itself.
     NothingToJoin,
+    /// The node at the address is [standalone](crate::membership::standalone).
+    Refused(Error),
 }
 
 impl NodeLifecycle {
@@ -158,7 +163,7 @@ impl NodeLifecycle {
             && let Err(error) = self.store.engine.flush()
         {
             // Only the first failure is reported.
-            self.store_failure.set(error).ok();
+            self.join_failure.set(self.write_failure(&error)).ok();
         }
         result
     }
@@ -224,11 +229,27 @@ impl NodeLifecycle {
         placement::redundancy::set_new_node(&*self.store.engine, joins_existing_cluster)
     }
 
-    /// Tries the `join` addresses in turn, until this node is a member or stops.
-    pub(super) async fn join_with_retries(self: Arc<Self>) {
+    /// Waits briefly for the first attempt of a new node to join. The node must already answer probes.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the cluster accepts no nodes. `Unavailable` if a write to the store has failed.
+    pub async fn check_first_join_attempt(&self) -> Result<()> {
+        let ended = self.first_join_attempt.cancelled();
+        tokio::time::timeout(FIRST_ATTEMPT_TIMEOUT, ended)
+            .await
+            .ok();
+        self.join_failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Tries the `join` addresses in turn, until this node is a member, is refused, or stops. Drops `first_attempt`
+    /// after the first round.
+    pub(super) async fn join_with_retries(self: Arc<Self>, first_attempt: DropGuard) {
+        let mut first_attempt = Some(first_attempt);
         let mut reported = HashMap::new();
         let mut backoff = Backoff::BACKGROUND;
         loop {
+            let mut refusal = None;
             for addr in &self.config.join {
                 if self.stopping.is_cancelled() || self.member.borrow().is_some() {
                     return;
@@ -236,6 +257,10 @@ impl NodeLifecycle {
                 let error = match self.join_through(addr).await {
                     Ok(JoinOutcome::Joined) => return,
                     Ok(JoinOutcome::NothingToJoin) => continue,
+                    Ok(JoinOutcome::Refused(error)) => {
+                        refusal = Some(error);
+                        continue;
+                    }
                     Err(error) => error,
                 };
 
@@ -250,6 +275,13 @@ impl NodeLifecycle {
                 }
                 reported.insert(addr, error.message);
             }
+            if let Some(error) = refusal {
+                // Only the first failure is reported.
+                self.join_failure.set(error).ok();
+                return;
+            }
+
+            drop(first_attempt.take());
             tokio::select! {
                 () = self.stopping.cancelled() => return,
                 () = backoff.wait() => {}
@@ -280,8 +312,13 @@ impl NodeLifecycle {
             .check("this node", "the cluster", version)?;
 
         // Register, and receive an ID. The placement driver adds the replicas later.
-        let reply =
-            peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
+        let join = peer_client::join(&self.security.connector, addr, &self.own, version, false);
+        let reply = match join.await {
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                return Ok(JoinOutcome::Refused(error));
+            }
+            reply => reply?,
+        };
         let peers = reply
             .peers
             .into_iter()

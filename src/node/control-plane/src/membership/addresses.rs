@@ -5,7 +5,7 @@
 //! ```text
 //! the node still runs at its old address     this is a copy: refuse to start
 //! --join contains only unknown addresses     all nodes have moved, or all are copies: forget the old addresses
-//! no --join, and no other member runs        also forget the old addresses
+//! --join lists no other node, and none runs  also forget the old addresses
 //! otherwise                                  this node has moved: connect to the others, which learn its address
 //! ```
 //!
@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
 
+use super::standalone;
 use crate::{identity, peer_client};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::NodeConfig;
@@ -41,7 +42,8 @@ const SEARCH_BACKOFF: Backoff = Backoff::from_millis(1000, 4000);
 ///
 /// # Errors
 ///
-/// `Denied` if the data directory is a copy, and the original has been seen running.
+/// `Denied` if the data directory is a copy, and the original has been seen running. `Invalid` if the node needs
+/// `--join`.
 pub async fn claim(
     connector: &Connector,
     config: &NodeConfig,
@@ -51,6 +53,8 @@ pub async fn claim(
     check_unmarked(config)?;
     let book = AddressBook::open(engine.clone(), own.id, &[])?;
     let peers = book.all();
+    let addresses: Vec<String> = peers.iter().map(|peer| peer.grpc_addr.clone()).collect();
+    standalone::check_start(config, &addresses)?;
     let old_addr = book.own_address()?;
     if old_addr.as_ref() == Some(&own.grpc_addr) {
         return Ok(());
@@ -128,7 +132,7 @@ async fn may_use_old_addresses(
         return false;
     }
 
-    // Without `--join`, the only sign is a member that still runs at its known address.
+    // The only remaining sign is a member that still runs at its known address.
     let probes = peers
         .iter()
         .map(|peer| runs_at_known_address(connector, peer));

@@ -56,8 +56,8 @@ impl BootstrapPlan {
         };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
             Error::corrupt(format!(
-                "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \
-                 cluster init`",
+                "{} is damaged: {error}. Nothing was done. The other nodes may already have stored writes: stop \
+                 all nodes, move their data directories away, and repeat `kvorum cluster init`",
                 path.display()
             ))
         })
@@ -87,7 +87,8 @@ impl BootstrapPlan {
                 .collect();
             return Err(Error::denied(format!(
                 "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
-                 exactly these nodes, or delete the data directories of all nodes",
+                 exactly these nodes. They may already have stored writes, so to begin again, stop them, and move their \
+                 data directories away",
                 planned.join(", ")
             )));
         }
@@ -214,9 +215,9 @@ async fn probe_all(
         peer_client::check_version(addr, &reply, ClusterVersion::OLDEST)?;
         if !reply.cluster_id.is_empty() && Some(reply.cluster_id.parse()?) != current {
             return Err(Error::denied(format!(
-                "the node at {addr} already belongs to cluster {} (as node {}): remove it from the request, \
-                 repeat an unfinished `kvorum cluster init` on the node where it was started, or delete the \
-                 data directory of the node",
+                "the node at {addr} already belongs to cluster {} (as node {}), and may have its data. Nothing \
+                 was done: remove it from the request, or repeat an unfinished `kvorum cluster init` on the node \
+                 where it was started",
                 reply.cluster_id, reply.node_id
             )));
         }

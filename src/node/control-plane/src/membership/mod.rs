@@ -7,3 +7,4 @@ mod initial_shards;
 pub mod own_record;
 pub mod rebuild;
 pub mod registration;
+pub(crate) mod standalone;

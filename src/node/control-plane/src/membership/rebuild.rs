@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::standalone;
 use crate::{identity, leadership_transfer, peer_client, placement, replica_problems, store};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::NodeConfig;
@@ -51,7 +52,7 @@ struct RebuildRecord {
     old_id: NodeId,
     /// `None` if the node joins again after its removal.
     damage: Option<NodeDamage>,
-    /// The addresses of other nodes, because the node may have no `--join`.
+    /// The addresses of other nodes, because those in `--join` may be outdated.
     join: Vec<String>,
     /// Whether step 3 has moved the old data.
     has_moved_data: bool,
@@ -95,6 +96,8 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
     let Some(mut record) = read(&config.data_dir)? else {
         return Ok(());
     };
+
+    standalone::check_start(config, &record.join)?;
 
     // Try the recorded addresses first.
     config.join.retain(|address| !record.join.contains(address));
@@ -350,8 +353,8 @@ pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
         ProblemKind::NotMember,
         "the node was removed before it had handed over its replicas, so it can't check that the cluster has all \
          of its writes",
-        "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, and start it \
-         with an empty directory",
+        "stop the node, save its rows with `kvorum backup create LOCATION --data DIR --allow-missing`, move the \
+         directory away, and start the node again",
     ))
 }
 

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::own_record::put_node;
+use super::standalone;
 use crate::peer_client;
 use kvorum_member::cluster_map;
+use kvorum_member::config::NodeConfig;
 use kvorum_member::member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
@@ -27,16 +29,18 @@ const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 ///
-/// `Denied` if the address of `joining` belongs to another node that is running. `Unavailable` if the system
+/// `Invalid` if this node is standalone. `Denied` if the address of `joining` belongs to another node that is running. `Unavailable` if the system
 /// shard can't be reached, or if the cluster version is above the one that the node has `accepted`.
 pub async fn register(
     connector: &Connector,
+    config: &NodeConfig,
     member: &Arc<Member>,
     joining: NodeRecord,
     accepted: ClusterVersion,
     forwarded: bool,
 ) -> Result<JoinReply> {
     member.check_no_foreign_cluster()?;
+    standalone::check_growth(config, &member.record.grpc_addr, &joining.grpc_addr)?;
     let version = member.multiraft().version().get();
     if accepted < version {
         return Err(Error::unavailable(format!(

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::directory::{OfflineDirectory, OfflineStore};
 use super::survivors::SurvivingData;
 use crate::identity::Membership;
-use crate::replica_problems;
+use crate::{discarded_writes, replica_problems};
 use kvorum_health::disk_space::DiskLevel;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::disk_space;
@@ -99,7 +99,7 @@ impl DirectoryReport {
     fn complete_fixes(&mut self, dir: &Path) {
         // This reads the whole directory again, so do it only if it is needed.
         let last_resort = std::cell::LazyCell::new(|| {
-            let data = SurvivingData::read(&[dir.to_owned()]);
+            let data = SurvivingData::read(&[dir.to_owned()], None);
             let has_intact_data =
                 data.is_ok_and(|data| data.ranges.iter().any(|(_, source)| source.is_some()));
             if has_intact_data { SALVAGE } else { RESTORE }
@@ -135,6 +135,9 @@ impl DirectoryReport {
         };
         self.summary.cluster_id = Some(membership.cluster_id.to_string());
         self.summary.node_id = Some(membership.node_id.0);
+
+        self.problems
+            .extend(discarded_writes::problem(&directory.path)?);
 
         // Check the log and the store, each on its own.
         let log = self.unless_damaged(directory.log())?;
@@ -184,7 +187,7 @@ impl DirectoryReport {
             Ok(Some(replica)) => replica,
             Ok(None) => {
                 let message = "the replica has not received all of its data";
-                let fix = "start the node with `kvorum serve`";
+                let fix = "start the node (`systemctl start kvorum`)";
                 self.problems
                     .push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
                 return Ok(());
@@ -192,6 +195,9 @@ impl DirectoryReport {
             Err(error) => return self.record_damage(error),
         };
 
+        if replica.is_disputed {
+            self.problems.push(replica_problems::replicas_differ(shard));
+        }
         if replica.copies.iter().any(|copy| copy.has_diverged) {
             let message = "the replica was found to differ from the other replicas";
             self.problems

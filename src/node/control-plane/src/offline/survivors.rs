@@ -113,6 +113,8 @@ pub struct RangeSource {
     pub replicas: usize,
     /// Whether the replica was found to differ from the other replicas.
     pub has_diverged: bool,
+    /// Whether the replicas of the shard differ without a majority, and none of them was chosen.
+    pub is_disputed: bool,
     /// Whether the copied range begins at a boundary that an operator has chosen. A recovered shard inherits this.
     pub(super) is_start_fixed: bool,
     position: ReplicaPosition,
@@ -139,12 +141,13 @@ pub struct SurvivingData {
 
 impl SurvivingData {
     /// Reads the directories, which must not be open in this process. No node can start on them until the result is dropped.
+    /// Of the shards whose replicas differ without a majority, only the replicas on the node `trusted` count as intact.
     ///
     /// # Errors
     ///
     /// `Unavailable` if a node is running; `Invalid` unless all directories belong to one cluster; `Corrupt` if one
     /// of them is so damaged that nothing in it can be used.
-    pub fn read(directories: &[PathBuf]) -> Result<Self> {
+    pub fn read(directories: &[PathBuf], trusted: Option<NodeId>) -> Result<Self> {
         let read = |path: &PathBuf| {
             SurvivingNode::read(OfflineDirectory::lock(path)?).map_err(|error| {
                 Error::new(error.kind, format!("can't use {}: {error}", path.display()))
@@ -171,7 +174,7 @@ impl SurvivingData {
         let mut data = Self {
             cluster,
             version: versions.fold(first.version, Ord::max),
-            ranges: choose_sources(&nodes),
+            ranges: choose_sources(&nodes, trusted),
             unreadable: Vec::new(),
             committed_txns: 0,
             rolled_back_txns: 0,
@@ -417,14 +420,30 @@ fn unreadable_part(view: &dyn View, range: &KeyRange) -> Result<Option<KeyRange>
 }
 
 /// Divides all keys into ranges, and finds the source of each.
-fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>)> {
+fn choose_sources(
+    nodes: &[SurvivingNode],
+    trusted: Option<NodeId>,
+) -> Vec<(KeyRange, Option<RangeSource>)> {
+    // One mark is enough, because the other replicas may have stopped before they received theirs.
+    let disputed: BTreeSet<ShardId> = nodes
+        .iter()
+        .flat_map(|node| &node.replicas)
+        .filter(|replica| replica.is_disputed)
+        .map(|replica| replica.state.descriptor.id)
+        .collect();
+
     // `positions[i]` is the replica that has `copies[i]`.
     let mut copies = Vec::new();
     let mut positions = Vec::new();
     for (node_index, node) in nodes.iter().enumerate() {
         for (replica_index, replica) in node.replicas.iter().enumerate() {
             for copy in &replica.copies {
-                copies.push(copy.clone());
+                let is_distrusted =
+                    disputed.contains(&copy.shard) && trusted != Some(node.membership.node_id);
+                copies.push(RangeCopy {
+                    has_diverged: copy.has_diverged || is_distrusted,
+                    ..copy.clone()
+                });
                 positions.push(ReplicaPosition {
                     node: node_index,
                     replica: replica_index,
@@ -435,15 +454,23 @@ fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>
 
     let mut sources = Vec::new();
     for (range, chosen) in shard::newest_copies(&copies) {
-        let source =
-            chosen.map(|chosen| RangeSource::new(nodes, &copies[chosen], positions[chosen]));
+        let source = chosen.map(|chosen| {
+            let copy = &copies[chosen];
+            let is_disputed = copy.has_diverged && disputed.contains(&copy.shard);
+            RangeSource::new(nodes, copy, positions[chosen], is_disputed)
+        });
         sources.push((range, source));
     }
     sources
 }
 
 impl RangeSource {
-    fn new(nodes: &[SurvivingNode], copy: &RangeCopy, position: ReplicaPosition) -> Self {
+    fn new(
+        nodes: &[SurvivingNode],
+        copy: &RangeCopy,
+        position: ReplicaPosition,
+        is_disputed: bool,
+    ) -> Self {
         let state = &position.replica_in(nodes).state;
         let voters = &state.descriptor.replicas;
         let holders: BTreeSet<NodeId> = nodes
@@ -460,6 +487,7 @@ impl RangeSource {
             surviving_replicas: voters.iter().filter(|node| holders.contains(node)).count(),
             replicas: voters.len(),
             has_diverged: copy.has_diverged,
+            is_disputed,
             is_start_fixed: state.is_start_fixed && begins_with_shard,
             position,
             committed_writes: WrittenRows::default(),

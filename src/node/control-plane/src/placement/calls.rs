@@ -25,7 +25,7 @@ use tokio::time::Duration;
 use super::load::ShardLoad;
 use kvorum_member::candidates::{CallTimeout, Candidates};
 use kvorum_member::member::Member;
-use kvorum_multiraft::{CopyProgress, RemovalVote};
+use kvorum_multiraft::{CopyProgress, LogId, RemovalVote};
 use kvorum_placement::{FailedChange, PlacementAction};
 use kvorum_protocol::v1;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
@@ -70,6 +70,8 @@ pub const FIND_MERGE: PeerCall<MergeStatusRequest, MergeOutcome> =
 pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(CallKind::Checksum);
 /// Tells a node that its replica of a shard differs from the other replicas.
 pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Diverged);
+/// Tells a node that the replicas of a shard differ, and that no majority has the same data.
+pub const DISPUTED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Disputed);
 /// Tells a node to store a new cluster version.
 pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallKind::StoreVersion);
 /// Like [`GET_PLACEMENT`], but returns the driver's last cluster report instead of making a new one.
@@ -99,6 +101,7 @@ kvorum_replica::peer_calls!(
     FIND_MERGE,
     CHECKSUM,
     DIVERGED,
+    DISPUTED,
     STORE_VERSION,
     LAST_REPORT,
     RETIRE,
@@ -120,6 +123,8 @@ pub struct RemovalQuery {
     pub shard: ShardId,
     /// The node that may have been removed.
     pub node: NodeId,
+    /// The last log entry of its replica.
+    pub last_entry: Option<LogId>,
 }
 
 /// The request of [`PREPARE_FREEZE`] and [`CONFIRM_FREEZE`].
@@ -262,9 +267,11 @@ pub struct ComparedRecords {
 ///
 /// `Unavailable` or `Moved` if the leader can't be found.
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<RemovalVote>> {
+    let own = member.multiraft().group(shard);
     let query = RemovalQuery {
         shard,
         node: member.record.id,
+        last_entry: own.and_then(|group| group.last_entry()),
     };
     let candidates = Candidates {
         nodes: member.multiraft().peers().ids(),

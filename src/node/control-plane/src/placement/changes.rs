@@ -166,6 +166,7 @@ impl ReplicaChanges {
         command: PlacementCommand,
     ) -> Result<()> {
         let group = replica.group();
+        group.replica().check_undisputed()?;
         match command.action {
             PlacementAction::TransferLeader { to } => {
                 group.transfer_leader(to, TRANSFER_TIMEOUT).await

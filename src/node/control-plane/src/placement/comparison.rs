@@ -12,6 +12,7 @@
 //!
 //! If a majority of the replicas agrees, the others have diverged. They no longer serve reads, and the placement
 //! driver replaces them. Log entries that they have stored still count, because only the applied data is wrong.
+//! Without a majority, the shard is [disputed](super::disputes).
 //!
 //! A shard is compared in parts, each at a new timestamp. So no view stays open for long, and garbage collection continues.
 //! After an error, the comparison pauses, continues with the next part, and repeats the failed one at the end.
@@ -23,11 +24,10 @@ use futures::future::try_join_all;
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use super::calls::{self, ComparedRecords};
-use kvorum_health::{Problem, ProblemKind};
+use super::disputes;
 use kvorum_member::member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
-use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
 use kvorum_shard::{self as shard, RowsChecksum};
@@ -65,12 +65,10 @@ struct PartFailure {
 
 /// The result of comparing one part of a shard.
 enum PartVerdict {
-    /// No replica has differed from the majority in two consecutive comparisons.
+    /// No difference was found in two consecutive comparisons.
     Equal,
-    /// The replicas differ, but no majority agrees, so it is unknown which ones are wrong.
-    Disputed,
-    /// Some replicas differ from the majority, and have been marked as diverged.
-    Diverged,
+    /// Replicas have been marked as diverged or disputed.
+    Differ,
 }
 
 impl ComparisonRound {
@@ -104,7 +102,7 @@ impl ComparisonRound {
 }
 
 /// Once per `interval`, compares the replicas of each shard that this node leads.
-pub async fn run(member: Weak<Member>, interval: Duration) {
+pub(super) async fn run(member: Weak<Member>, interval: Duration) {
     let mut rounds: HashMap<ShardId, ComparisonRound> = HashMap::new();
     let mut tick = tokio::time::interval(MAX_TICK.min(interval));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -114,9 +112,11 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
             return;
         };
 
-        // Forget the shards that this node no longer leads.
+        // Forget the shards that this node no longer leads, or that are known to differ.
         let mut led = member.replicas().all();
-        led.retain(|replica| replica.check_leads().is_ok());
+        led.retain(|replica| {
+            replica.check_leads().is_ok() && !replica.group().replica().is_disputed()
+        });
         let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
         rounds.retain(|shard, _| led_shards.contains(shard));
 
@@ -131,6 +131,24 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
             find_diverged(member.multiraft(), &replica, round, interval).await;
         }
     }
+}
+
+/// Compares all parts of a shard, and marks the replicas that differ. Does nothing unless this node leads the shard.
+///
+/// # Errors
+///
+/// `Unavailable` if a replica can't be compared.
+pub async fn compare_now(member: &Member, shard: ShardId) -> Result<()> {
+    let replica = member.replica(shard)?;
+    if !replica.is_leader() || replica.group().replica().is_disputed() {
+        return Ok(());
+    }
+    for part in parts_of(&replica).await? {
+        if let PartVerdict::Differ = compare_part(member.multiraft(), &replica, &part).await? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Compares the parts of a shard that are due, and marks the replicas that have diverged.
@@ -164,9 +182,9 @@ async fn find_diverged(
             continue;
         };
         match compare_part(multiraft, replica, &part).await {
-            // The replica will be replaced, so its other parts don't matter.
-            Ok(PartVerdict::Diverged) => round.parts.clear(),
-            Ok(PartVerdict::Equal | PartVerdict::Disputed) => round.failure = None,
+            // The marked replicas serve no reads, so their other parts don't matter.
+            Ok(PartVerdict::Differ) => round.parts.clear(),
+            Ok(PartVerdict::Equal) => round.failure = None,
             Err(error) => {
                 let pause = round.postpone(part, Instant::now(), interval);
                 tracing::info!(%shard, %error, "the comparison of the replicas failed; it continues in {pause:?}");
@@ -190,86 +208,38 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     Ok(parts)
 }
 
-/// Compares the replicas in `range`, and marks those that differ from the majority. A dispute is recorded instead, so
-/// that the leader reports a [`problem`].
+/// Compares the replicas in `range`, and marks those that differ from the majority, or all of them if there is none. A
+/// difference counts only if a second comparison confirms it.
 async fn compare_part(
     multiraft: &MultiRaft,
     replica: &Replica,
     range: &KeyRange,
 ) -> Result<PartVerdict> {
     let shard = replica.group().id();
-    let first_checksums = checksums(multiraft, replica, range).await?;
-    let outside_majority = diverged(&first_checksums);
-    let is_disputed = outside_majority.is_none();
-    record_dispute(replica, range, is_disputed);
-    let Some(suspects) = outside_majority else {
-        tracing::error!(%shard, "the replicas differ, but there is no majority with the same data");
-        return Ok(PartVerdict::Disputed);
-    };
-    if suspects.is_empty() {
+    let first = diverged(&checksums(multiraft, replica, range).await?);
+    if first.as_ref().is_some_and(Vec::is_empty) {
         return Ok(PartVerdict::Equal);
     }
 
-    let nodes = confirm_diverged(multiraft, replica, range, suspects).await?;
+    let second = diverged(&checksums(multiraft, replica, range).await?);
+    let Some(mut nodes) = second else {
+        disputes::declare(multiraft, replica.group()).await?;
+        return Ok(PartVerdict::Differ);
+    };
+    if let Some(suspects) = first {
+        nodes.retain(|node| suspects.contains(node));
+    }
     if nodes.is_empty() {
         return Ok(PartVerdict::Equal);
     }
+
     for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
         calls::DIVERGED
             .send(multiraft, node, &shard, MARK_TIMEOUT)
             .await?;
     }
-    Ok(PartVerdict::Diverged)
-}
-
-/// Compares `range` a second time, and returns the `suspects` that differ from the majority again. Only these are
-/// replaced. If no majority agrees this time, no suspect is confirmed.
-async fn confirm_diverged(
-    multiraft: &MultiRaft,
-    replica: &Replica,
-    range: &KeyRange,
-    mut suspects: Vec<NodeId>,
-) -> Result<Vec<NodeId>> {
-    let second_checksums = checksums(multiraft, replica, range).await?;
-    let Some(outside_majority) = diverged(&second_checksums) else {
-        return Ok(Vec::new());
-    };
-    suspects.retain(|node| outside_majority.contains(node));
-    Ok(suspects)
-}
-
-/// Updates the list of *disputed* ranges, in which the replicas differ and no majority agrees. The keys of `compared`
-/// are in this list afterwards only if `is_disputed` is set.
-fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
-    let state = replica.group().state();
-    let mut disputed = replica.disputed_ranges.lock();
-
-    // Keep the earlier results that are still in the shard, and outside of `compared`.
-    let mut remaining = Vec::new();
-    for range in disputed.iter() {
-        if let Some(in_shard) = range.intersect(&state.descriptor.range) {
-            remaining.extend(in_shard.without([compared]));
-        }
-    }
-    *disputed = remaining;
-    if is_disputed {
-        disputed.push(compared.clone());
-    }
-}
-
-/// Returns a problem if this node leads a shard whose replicas differ without a majority.
-pub fn problem(replicas: &LocalReplicas) -> Option<Problem> {
-    let is_disputed = |replica: &Arc<Replica>| {
-        !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok()
-    };
-    let replica = replicas.all().into_iter().find(is_disputed)?;
-    let shard = replica.group().id();
-    let message = format!(
-        "the replicas of shard {shard} differ, and no majority has the same data, so reads can be wrong"
-    );
-    let fix = "compare the replicas with `kvorum checksum`, keep all data directories, and follow the runbook";
-    Some(Problem::new(ProblemKind::ReplicasDiffer, message, fix).of_shard(shard))
+    Ok(PartVerdict::Differ)
 }
 
 /// Returns the nodes whose checksum differs from that of the majority, or `None` if there is no majority.
@@ -325,7 +295,7 @@ async fn checksums(
 ///
 /// `Unavailable` if this node has no replica of the shard, or if the replica lags behind. `Moved` if the shard
 /// no longer contains the whole range. `TooOld` if some of the records may have been deleted.
-pub async fn answer_checksum(
+pub(super) async fn answer_checksum(
     member: Arc<Member>,
     records: ComparedRecords,
 ) -> Result<RowsChecksum> {
@@ -358,7 +328,7 @@ pub async fn answer_checksum(
 }
 
 /// Answers [`calls::DIVERGED`].
-pub async fn answer_diverged(member: Arc<Member>, shard: ShardId) -> Result<()> {
+pub(super) async fn answer_diverged(member: Arc<Member>, shard: ShardId) -> Result<()> {
     let replica = member.replica(shard)?;
     let data = replica.group().replica();
     tracing::error!(%shard, "this replica differs from the other replicas, and no longer serves reads");

@@ -8,6 +8,7 @@
 //! split       on the leader of a shard: splits the shard
 //! merge       on the leader of a shard: merges the shard into its left neighbour
 //! comparison  on the leader of a shard: finds replicas that differ from the others
+//! disputes    on every node: stops the shards whose replicas differ without a majority
 //! load        on the leader of a shard: measures the load of the shard
 //! version     on the leader of the system shard: raises the cluster version after an upgrade
 //! retire      on the leader of the system shard: marks a damaged node as lost, so that it can be rebuilt
@@ -19,7 +20,8 @@ mod calls;
 mod changes;
 mod cleanup;
 mod cluster_report;
-pub(crate) mod comparison;
+pub mod comparison;
+mod disputes;
 mod driver;
 mod leaderless;
 mod load;
@@ -127,6 +129,8 @@ impl Placement {
         let comparisons =
             comparison::run(Arc::downgrade(&self.member), self.config.compare_interval);
         task::spawn(stopping.clone().run_until_cancelled_owned(comparisons));
+        let disputes = disputes::run(Arc::downgrade(&self.member), stopping.clone());
+        task::spawn(stopping.clone().run_until_cancelled_owned(disputes));
         task::spawn(Self::settle_merges(Arc::downgrade(self), stopping.clone()));
     }
 
@@ -150,6 +154,7 @@ impl Placement {
         handlers.add(calls::FIND_MERGE, &self.member, merge::answer_find_merge);
         handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
         handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
+        handlers.add(calls::DISPUTED, &self.member, disputes::answer_disputed);
         handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
         handlers.add(
             calls::GET_PLACEMENT,
@@ -195,5 +200,6 @@ async fn answer_removal_vote(
     member: Arc<Member>,
     query: calls::RemovalQuery,
 ) -> Result<Option<RemovalVote>> {
-    member.group(query.shard)?.removal_vote(query.node).await
+    let group = member.group(query.shard)?;
+    group.removal_vote(query.node, query.last_entry).await
 }

@@ -414,8 +414,9 @@ fn check_node_state(
     if known.state == OperatorState::Lost && state != OperatorState::Lost && known.down_ms.is_some()
     {
         return Err(Error::invalid(format!(
-            "the data of node {node} is recorded as lost, so the node can't become {state}. Start it with an empty \
-             data directory: it then joins as a new node"
+            "the data of node {node} is recorded as lost, so the node can't become {state} while it is down. \
+             Nothing was changed. If it still has its data, start it, and repeat the command. Otherwise, start it with an \
+             empty data directory: it then joins as a new node"
         )));
     }
     if known.state == OperatorState::Decommissioning && state == OperatorState::Draining {

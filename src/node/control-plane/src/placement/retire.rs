@@ -49,7 +49,7 @@ fn check(
     };
     if is_intact(cluster_report, id) || !cluster_report.nodes.iter().any(is_same) {
         return Err(Error::denied(format!(
-            "the cluster has no damaged node {id} at {}. Start the node with an empty data directory",
+            "the cluster has no damaged node {id} at {}. Keep its data directory, and start the node with an empty data directory",
             node.grpc_addr
         )));
     }

@@ -6,7 +6,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_control_plane::placement;
+use kvorum_control_plane::placement::{self, comparison};
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
 use kvorum_member::cluster_map;
 use kvorum_member::member::Member;
@@ -117,6 +117,10 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
     for group in groups {
         // Can't fail: the semaphore is never closed.
         let permit = call.state.checksums.clone().acquire_owned().await;
+        if request.compare {
+            comparison::compare_now(&member, group.id()).await?;
+            continue;
+        }
 
         // Hold back the garbage collection. Otherwise, rows could disappear from the view while a large replica is read.
         let protected = match member.replica(group.id()) {
@@ -216,7 +220,7 @@ fn group(member: &Member, shard: ShardId) -> Result<Arc<Group>> {
 
 fn checksum(group: &Group) -> Result<v1::ReplicaChecksum> {
     let replica = group.replica();
-    let view = replica.view()?;
+    let view = replica.diagnostic_view()?;
     let applied = applied_record(&*view, group.id())?;
     let sum = shard::checksum_rows(&*view, &applied.state)?;
     Ok(v1::ReplicaChecksum {

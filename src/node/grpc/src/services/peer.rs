@@ -62,6 +62,7 @@ impl Node for PeerService {
             let accepted = ClusterVersion::sent_by("the new node", cluster_version)?;
             registration::register(
                 &security.connector,
+                &self.0.config,
                 &self.0.member()?,
                 joining,
                 accepted,

@@ -12,7 +12,8 @@
 //! after Raft has rejected a heartbeat   report_missing_entry    reports the loss of an acknowledged entry
 //! before a snapshot is installed        check_snapshot          detects a fork
 //! before a replica is deleted           check_removal           detects a fork
-//! regularly, on a leader                note_commit             stores the commit index for checks after a crash
+//! after these two checks                save_before_…           saves entries that may have been committed
+//! regularly                             note_commit             stores the commit index for checks after a crash
 //! ```
 //!
 //! An append request names entries of the leader's log, which can be compared with this replica's. A snapshot or a removal
@@ -111,9 +112,11 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the snapshot would undo a committed entry. The node is then quarantined.
+    /// `Unavailable` if the snapshot would undo a committed entry. The node is then quarantined. `Corrupt` if the shard is
+    /// disputed.
     pub(crate) fn check_snapshot(&self, sender: Vote, snapshot: &AppliedRecord) -> Result<()> {
         self.env.check_quarantine()?;
+        self.replica().check_undisputed()?;
         // Raft rejects the snapshot of a former leader.
         if self.is_former_leader(sender) {
             return Ok(());
@@ -127,17 +130,49 @@ impl Group {
         Ok(())
     }
 
+    /// Saves the entries that a snapshot replaces, and doesn't contain.
+    pub(crate) async fn save_before_snapshot(
+        &self,
+        sender: Vote,
+        snapshot: &AppliedRecord,
+    ) -> Result<()> {
+        let Some(last) = snapshot.last_log_id else {
+            return Ok(());
+        };
+        if self.is_former_leader(sender) {
+            return Ok(());
+        }
+        let is_missing = |own| snapshot.lineage.excludes(own, last);
+        self.core().log.save_discarded(is_missing).await
+    }
+
+    /// Saves the entries of this stopped replica that `leader` doesn't have.
+    pub(crate) async fn save_before_removal(&self, leader: &RemovalVote) -> Result<()> {
+        let is_missing = |own: LogId| match leader.last_applied {
+            // The leader has its own entries, even if it has not applied them yet.
+            Some(last) if own.index > last.index => own.leader_id != last.leader_id,
+            Some(last) => leader.lineage.excludes(own, last),
+            None => true,
+        };
+        self.core().log.save_discarded(is_missing).await
+    }
+
     /// Checks that the group has all entries of this replica, before the replica is deleted. `committed` is the result
     /// of [`last_committed`](Self::last_committed) before the leader was asked.
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the leader lacks a committed entry. The node is then quarantined.
-    pub(crate) fn check_removal(
+    /// `Unavailable` if the leader lacks a committed entry. The node is then quarantined. `Corrupt` if the shard is
+    /// disputed.
+    pub(crate) async fn check_removal(
         &self,
         committed: Option<LogId>,
         leader: &RemovalVote,
     ) -> Result<()> {
+        self.replica().check_undisputed()?;
+        self.check_common_entry(leader.common_entry, leader.vote.leader_id.node_id)
+            .await?;
+
         let Some(own) = committed else {
             return Ok(());
         };
@@ -158,7 +193,7 @@ impl Group {
         last_applied.max(core.committed_at_start)
     }
 
-    fn is_former_leader(&self, sender: Vote) -> bool {
+    pub(super) fn is_former_leader(&self, sender: Vote) -> bool {
         let own_vote = self.core().log.state.lock().vote;
         own_vote.is_some_and(|vote| sender.leader_id < vote.leader_id)
     }
@@ -197,7 +232,7 @@ impl Group {
         self.quarantine(DamageKind::LostState, evidence);
     }
 
-    fn quarantine(&self, kind: DamageKind, evidence: String) {
+    pub(super) fn quarantine(&self, kind: DamageKind, evidence: String) {
         self.replica().close();
         self.env.rollback_detector().report(NodeDamage {
             kind,
@@ -206,19 +241,19 @@ impl Group {
         });
     }
 
-    /// Writes to the log, without a sync, how far this leader has committed. Applied rows stay in memory for a while,
-    /// so after `kill -9` only this record shows which entries were acknowledged to clients. Returns whether it wrote.
+    /// Writes to the log, without a sync, how far the group is known to have committed. Applied rows stay in memory for a
+    /// while, so after `kill -9` only this record shows which entries were acknowledged. Returns whether it wrote.
     pub(crate) fn note_commit(&self) -> bool {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let has_followers = membership.voter_ids().count() > 1;
-        if !metrics.state.is_leader() || !has_followers {
-            return false;
-        }
         let Some(upto) = metrics.local_committed else {
             return false;
         };
+        // After a restart, Raft begins with the applied entry, which must not replace a later note.
+        if membership.voter_ids().count() <= 1 || Some(upto) <= core.committed_at_start {
+            return false;
+        }
 
         let noted_before = self
             .progress

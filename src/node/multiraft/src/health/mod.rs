@@ -21,6 +21,7 @@ mod node;
 mod node_state;
 mod progress;
 mod replica;
+mod reused_ids;
 mod rollback_detector;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ pub(super) use heartbeat::{LivenessTable, RecentHeartbeats};
 pub use lineage::Lineage;
 pub(super) use progress::GroupProgress;
 pub use replica::ReplicaOutage;
+pub(super) use reused_ids::{CommonEntry, CommonEntryQuery};
 pub(super) use rollback_detector::RollbackDetector;
 pub use rollback_detector::stored_damage;
 

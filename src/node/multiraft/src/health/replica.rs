@@ -26,6 +26,8 @@ pub enum ReplicaOutage {
     Stopped,
     /// The replica's rows differ from those of the majority.
     Diverged,
+    /// The replicas differ, and no majority has the same rows.
+    Disputed,
     NoLeader,
     /// An unused group waits for its turn to elect a leader. A request would start the election at once.
     ElectionQueued,
@@ -77,6 +79,7 @@ impl Group {
     fn outage_in_role(&self, node_heartbeats: &RecentHeartbeats) -> Option<ReplicaOutage> {
         match self.leadership() {
             Leadership::Stopped { .. } => Some(ReplicaOutage::Stopped),
+            _ if self.replica().is_disputed() => Some(ReplicaOutage::Disputed),
             _ if self.replica().has_diverged() => Some(ReplicaOutage::Diverged),
             Leadership::Following { leader: None } => Some(ReplicaOutage::NoLeader),
             Leadership::Following {

@@ -303,7 +303,7 @@ fn check_address(
     {
         return Err(Error::denied(format!(
             "node {node} at {} lacks writes that node {node} at {} has stored, so one of them runs on a copy of the \
-             data directory. Stop the copy, or start it with an empty directory",
+             data directory. Stop the copy, and keep its directory until you have checked which one is newer",
             current.address, earlier.address
         )));
     }

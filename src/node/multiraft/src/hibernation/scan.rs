@@ -16,7 +16,7 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const STAYS_ACTIVE: Duration = Duration::from_secs(2);
 
 /// Selects the replicas that a periodic task checks. Usually, these are the active replicas: those that are awake,
-/// serve reads, lack a leader, have diverged or are frozen.
+/// serve reads, lack a leader, have diverged, or are disputed or frozen.
 ///
 /// The first scan and one scan every ten seconds return all replicas,
 /// because a slow task can miss the whole time in which a replica is active.
@@ -76,6 +76,7 @@ impl Group {
             || self.is_in_use()
             || self.lacks_leader()
             || self.replica().has_diverged()
+            || self.replica().is_disputed()
             || self.state().frozen.is_some()
     }
 }

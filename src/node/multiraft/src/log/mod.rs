@@ -2,6 +2,7 @@
 
 pub(super) mod cache;
 mod catch_up;
+pub(super) mod discarded;
 mod placeholders;
 pub(super) mod purge;
 pub(super) mod purge_steps;

@@ -14,6 +14,7 @@ use openraft::storage::RaftLogReader;
 use parking_lot::Mutex;
 
 use super::cache::{LogCache, LogCacheBudget};
+use super::discarded::DiscardContext;
 use crate::TypeConfig;
 use crate::storage::records::{AppliedRecord, Vote};
 use kvorum_platform::ByteSemaphore;
@@ -64,6 +65,8 @@ pub struct Log {
     pub(crate) cache_budget: OnceLock<LogCacheBudget>,
     /// If set, limits the large entries that all replicas on the node apply at a time.
     pub(crate) large_applies: OnceLock<ByteSemaphore>,
+    /// If set, entries are saved before they are discarded.
+    pub(crate) discard_context: OnceLock<DiscardContext>,
 }
 
 impl Log {
@@ -118,6 +121,7 @@ impl Log {
             state: Mutex::new(state),
             cache_budget: OnceLock::new(),
             large_applies: OnceLock::new(),
+            discard_context: OnceLock::new(),
         });
 
         if let Some(applied) = applied.and_then(|applied| applied.last_log_id) {

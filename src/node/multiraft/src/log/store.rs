@@ -190,6 +190,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        let is_truncated = |id: LogId| last_log_id.is_none_or(|last| id.index > last.index);
+        self.log
+            .save_discarded(is_truncated)
+            .await
+            .map_err(io::Error::other)?;
         self.truncate_to(last_log_id);
         Ok(())
     }

@@ -114,6 +114,10 @@ fn checked_requests(
 
             // Only the first request can be a probe. The others follow entries that may not be stored yet.
             if is_first {
+                if let Err(error) = Box::pin(group.verify_log(request.vote)).await {
+                    *notes.failure.lock() = Some(HandlerError::Refused(error));
+                    return;
+                }
                 request = replace_conflicting_probe(&group, request, &notes);
             }
             is_first = false;

@@ -167,6 +167,7 @@ fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
         RecordKind::Snapshot,
         RecordKind::Installing,
         RecordKind::Diverged,
+        RecordKind::Disputed,
     ] {
         batch.delete(Family::Group, keys::record(group, kind));
     }

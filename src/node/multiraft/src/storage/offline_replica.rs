@@ -33,6 +33,8 @@ pub struct OfflineReplica {
     pub rows: WrittenRows,
     /// The ranges of which the replica has all rows.
     pub copies: Vec<RangeCopy>,
+    /// Whether the replicas of the shard were found to differ, without a majority.
+    pub is_disputed: bool,
     /// Set if entries between the store and the log are missing. The replica then has only the rows in the store.
     pub gap: Option<Error>,
 }
@@ -112,6 +114,7 @@ impl OfflineReplica {
             state: replay.state,
             rows: replay.rows.into_rows(),
             copies,
+            is_disputed: records::has(view, shard, RecordKind::Disputed)?,
             gap,
         }))
     }
@@ -219,7 +222,7 @@ fn frozen_ranges(
     Ok(Some(ranges))
 }
 
-fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {
+pub(crate) fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {
     for write in batch {
         match write {
             BatchEntry::Put(family, key, value) => rows.put(family, key, value),

@@ -2,7 +2,8 @@
 //!
 //! The state machine writes the rows first, and then *publishes* the new state. So a view that is opened after reading
 //! the state is at least as new as that state. Views are refused while the rows can't be trusted: during the
-//! installation of a snapshot, after the removal of the replica, and after it has *diverged* from the other replicas.
+//! installation of a snapshot, after the removal of the replica, after it has *diverged* from the other replicas, and
+//! if its shard is *disputed*: the replicas differ, and no majority shows which one is right.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,6 +46,7 @@ pub struct ReplicaData {
     /// Whether a snapshot was built or installed, so that openraft can be given one.
     pub(super) has_snapshot: AtomicBool,
     pub(super) has_diverged: AtomicBool,
+    pub(super) is_disputed: AtomicBool,
     /// The CPU time for evaluating commands and applying log entries since the replica was opened.
     pub write_timer: WriteTimer,
     pub(super) subscribers: KeySubscribers,
@@ -59,6 +61,7 @@ impl ReplicaData {
         let snapshot: Option<SnapshotRecord> =
             records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
         let diverged: Option<()> = records::read(engine.as_ref(), group, RecordKind::Diverged)?;
+        let disputed: Option<()> = records::read(engine.as_ref(), group, RecordKind::Disputed)?;
         let (progress, _) = watch::channel(progress_of(&applied));
         Ok(Arc::new(Self {
             group,
@@ -70,6 +73,7 @@ impl ReplicaData {
             is_closed: AtomicBool::new(false),
             has_snapshot: AtomicBool::new(snapshot.is_some()),
             has_diverged: AtomicBool::new(diverged.is_some()),
+            is_disputed: AtomicBool::new(disputed.is_some()),
             write_timer: WriteTimer::default(),
             subscribers: KeySubscribers::default(),
             needed_index: NeededIndex::default(),
@@ -96,13 +100,24 @@ impl ReplicaData {
     /// # Errors
     ///
     /// `Unavailable` while a snapshot is being installed, after the replica was removed, and if the replica
-    /// [has diverged](Self::has_diverged).
+    /// [has diverged](Self::has_diverged). `Corrupt` if the shard [is disputed](Self::is_disputed).
     pub fn view(&self) -> Result<Box<dyn View + '_>> {
         self.view_of(ReadTier::Disk)
     }
 
     /// Like [`view`](Self::view), with the same errors, but can be limited to the rows in memory.
     pub fn view_of(&self, tier: ReadTier) -> Result<Box<dyn View + '_>> {
+        self.check_undisputed()?;
+        self.open_view(tier)
+    }
+
+    /// Like [`view`](Self::view), but also succeeds if the shard is disputed. Only for the reads with which operators
+    /// find and examine the replicas.
+    pub fn diagnostic_view(&self) -> Result<Box<dyn View + '_>> {
+        self.open_view(ReadTier::Disk)
+    }
+
+    fn open_view(&self, tier: ReadTier) -> Result<Box<dyn View + '_>> {
         if self.has_diverged() {
             return Err(Error::unavailable(format!(
                 "this replica of shard {} differs from the others, and will be replaced: read from another replica",
@@ -186,6 +201,37 @@ impl ReplicaData {
     /// Whether this replica was found to differ from the other replicas.
     pub fn has_diverged(&self) -> bool {
         self.has_diverged.load(Ordering::Acquire)
+    }
+
+    /// Marks this replica as disputed. [`view`](Self::view) then fails, even after a restart, and the replica is neither
+    /// replaced nor deleted.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine.
+    pub fn set_disputed(&self) -> Result<()> {
+        self.is_disputed.store(true, Ordering::Release);
+        let mut batch = WriteBatch::new();
+        records::put(&mut batch, self.group, RecordKind::Disputed, &());
+        self.engine.write(batch, Durability::Synced)
+    }
+
+    /// Whether the replicas of the shard were found to differ, without a majority.
+    pub fn is_disputed(&self) -> bool {
+        self.is_disputed.load(Ordering::Acquire)
+    }
+
+    /// Returns `Corrupt` if the shard is disputed.
+    pub fn check_undisputed(&self) -> Result<()> {
+        if !self.is_disputed() {
+            return Ok(());
+        }
+        Err(Error::corrupt(format!(
+            "the replicas of shard {} differ, and no majority has the same data, so the shard refuses reads and writes. \
+             Stop the nodes, and choose a replica with `kvorum cluster recover --trust NODE`: see \
+             docs/runbooks/corrupt-data.md",
+            self.group
+        )))
     }
 
     /// Makes [`view`](Self::view) fail from now on. Call this before deleting the replica's rows: otherwise,

@@ -109,7 +109,9 @@ impl SnapshotSource {
                 self.group
             )));
         }
-        if records::has(&*view, self.group, RecordKind::Diverged)? {
+        if records::has(&*view, self.group, RecordKind::Diverged)?
+            || records::has(&*view, self.group, RecordKind::Disputed)?
+        {
             return Err(Error::unavailable(format!(
                 "this replica of group {} differs from the others and must not send a snapshot",
                 self.group

@@ -226,6 +226,7 @@ impl FrameReader {
             | FrameKind::Vote
             | FrameKind::PreVote
             | FrameKind::TransferLeader
+            | FrameKind::CommonEntry
             | FrameKind::Call
             | FrameKind::NodeHeartbeat
             | FrameKind::VoteQuery

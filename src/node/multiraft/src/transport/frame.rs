@@ -29,8 +29,8 @@ pub enum FrameKind {
     /// A small call between nodes. The frame's `group` field holds the [`CallId`](super::CallId), and the caller defines
     /// the body.
     Call = 9,
-    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation`, `NodeHeartbeat` or
-    /// `VoteQuery`.
+    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation`, `NodeHeartbeat`,
+    /// `VoteQuery` or `CommonEntry`.
     Reply = 10,
     /// A message about the hibernation of several groups. The `group` field is 0.
     Hibernation = 11,
@@ -42,6 +42,8 @@ pub enum FrameKind {
     Receipt = 14,
     /// A request for the stored votes of several groups. The `group` field is 0.
     VoteQuery = 15,
+    /// A `CommonEntryQuery`, answered with a `CommonEntry`.
+    CommonEntry = 16,
 }
 
 impl FrameKind {
@@ -53,7 +55,7 @@ impl FrameKind {
     pub fn of(frame: &Frame) -> Result<Self, Error> {
         Self::try_from(frame.kind.cast_signed()).map_err(|_| {
             Error::invalid(format!(
-                "unknown frame kind {}: this version supports kinds 1 to 15",
+                "unknown frame kind {}: this version supports kinds 1 to 16",
                 frame.kind
             ))
         })

@@ -25,10 +25,15 @@ Examples:
   kvorum checksum               compare now, ignoring a minority that lags behind
   kvorum checksum --wait 30s    wait until all replicas have caught up, then compare
 
+If replicas differ, the shard's leader repeats the comparison. A replica that differs from the majority then refuses reads, \
+and is replaced. Without a majority, the whole shard refuses requests.
+
 Exit code 1: replicas differ or are missing, no majority could be compared, or with --wait, some did not catch up in time.";
 
 /// The lowest time limit for the checksum of a replica. It is longer than for other calls, because all its rows are read.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time limit for the leader's comparison of a shard, which reads slowly.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -151,12 +156,40 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         .map(ReplicaAgreement::of)
         .max()
         .unwrap_or(ReplicaAgreement::Incomplete);
-    print(context, &shards, worst == ReplicaAgreement::Equal)?;
+    // Stop the wrong reads even if the output is closed.
+    let printed = print(context, &shards, worst == ReplicaAgreement::Equal);
+    for (id, shard) in &shards {
+        if ReplicaAgreement::of(shard) == ReplicaAgreement::Differ {
+            mark_differing(context, *id, shard).await.map_err(|error| {
+                let message = format!(
+                    "the replicas of shard {id} differ, but may still serve reads ({error}): repeat the command"
+                );
+                Error::new(error.kind, message)
+            })?;
+        }
+    }
+    printed?;
     Ok(if worst <= accepted {
         Exit::Success
     } else {
         Exit::Negative
     })
+}
+
+/// Makes the leader of a shard compare its replicas, so that those with wrong data refuse reads.
+async fn mark_differing(context: &CliContext, id: u64, shard: &ShardReplicas) -> Result<()> {
+    let map = admin::get_map(context).await?;
+    // The map may name an outdated leader, so ask each node with a replica.
+    let has_replica = |node: &&Node| shard.replicas.iter().any(|(id, _)| *id == node.id);
+    for node in map.nodes.iter().filter(has_replica) {
+        let mut client = admin::connect_to(context, &map, node, COMPARISON_TIMEOUT).await?;
+        let request = ChecksumRequest {
+            shard: Some(id),
+            compare: true,
+        };
+        admin::message(client.checksum(request).await)?;
+    }
+    Ok(())
 }
 
 /// Reads the shards that have no final result yet, one at a time. All replicas of a shard thus begin together, and are
@@ -222,7 +255,10 @@ async fn read_replica(
 ) -> Result<(u64, ReplicaChecksum)> {
     let mut client = admin::connect_to(context, map, node, timeout).await?;
     let began = Instant::now();
-    let request = ChecksumRequest { shard: Some(shard) };
+    let request = ChecksumRequest {
+        shard: Some(shard),
+        compare: false,
+    };
     let reply = admin::message(client.checksum(request).await);
     if reply.is_err() && began.elapsed() >= timeout {
         return Err(Error::unavailable(format!(

@@ -160,7 +160,7 @@ async fn supervise(
         node.spawn()?;
     }
     let Some(bootstrapped) = stop
-        .run_until_cancelled(bootstrap(context, args, nodes))
+        .run_until_cancelled(bootstrap(context, args, nodes, path))
         .await
     else {
         return Err(Error::unavailable("stopped before the cluster was ready").into());
@@ -264,6 +264,7 @@ async fn bootstrap(
     context: &CliContext,
     args: &Args,
     nodes: &mut [NodeProcess],
+    path: &Path,
 ) -> Result<ClusterFile> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut is_new = true;
@@ -273,6 +274,14 @@ async fn bootstrap(
     }
 
     if is_new {
+        if let Some(old) = ClusterFile::read(path)? {
+            return Err(Error::denied(format!(
+                "{0} lists cluster {1}, but none of its nodes has data. No cluster was created: restore the data \
+                 directories, or delete {0} to begin with an empty cluster",
+                path.display(),
+                old.cluster_id
+            )));
+        }
         let sample_keys = match &args.sample_keys {
             Some(file) => init::sample_keys(file.clone())?,
             None => Vec::new(),

@@ -11,7 +11,7 @@ use crate::objects::{ObjectExt, fields};
 use crate::progress::{self, Unit};
 use crate::{confirm, output};
 use kvorum_server::{RangeSource, SurvivingData};
-use kvorum_types::{Error, KeyRange, Timestamp};
+use kvorum_types::{Error, KeyRange, NodeId, Timestamp};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +20,7 @@ Examples:
   kvorum cluster recover --data node-4 --data node-5 --into new      use the newest replica of each shard
 
 Stop the surviving nodes first. Their directories are not changed. The result is a single-node cluster with a new ID: \
-start it with `kvorum serve`, and let empty nodes join it. If the command is interrupted, run it again. \
+start it with `kvorum serve --join ADDRESSES`, and let empty nodes join it. If the command is interrupted, run it again. \
 docs/runbooks/majority-lost.md describes all steps.";
 
 const CONSEQUENCES: &str = "\
@@ -39,6 +39,9 @@ pub struct Args {
     /// Continue even if some keys have no intact replica in these directories.
     #[arg(long)]
     allow_missing: bool,
+    /// Take the shards whose replicas differ without a majority from the node with this ID.
+    #[arg(long, value_name = "NODE")]
+    trust: Option<u64>,
     /// Only show what may be lost.
     #[arg(long)]
     dry_run: bool,
@@ -51,7 +54,7 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     if let Some(target) = &args.into {
         SurvivingData::check_target(target)?;
     }
-    let data = read(context, &args.data)?;
+    let data = read_trusting(context, &args.data, args.trust.map(NodeId))?;
 
     // Never recover unless the operator has seen what may be lost.
     let shown = output::try_print_line(context.format(plan_text(&data), plan_json(&data)));
@@ -65,6 +68,7 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
         .into
         .as_ref()
         .expect("clap requires --into or --dry-run");
+    check_undisputed(&data)?;
     if !args.allow_missing {
         check_complete(&data)?;
     }
@@ -81,16 +85,24 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     let cluster = cluster?.to_string();
     let target = target.display().to_string();
     let text = format!(
-        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target}`, and let empty nodes join it"
+        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target} --join ADDRESSES`, and let empty nodes join it"
     );
     context.finish(text, json!({ "cluster_id": cluster, "data": target }))
 }
 
 /// Reads the data directories of stopped nodes.
 pub fn read(context: &CliContext, directories: &[PathBuf]) -> Result<SurvivingData, Error> {
+    read_trusting(context, directories, None)
+}
+
+fn read_trusting(
+    context: &CliContext,
+    directories: &[PathBuf],
+    trusted: Option<NodeId>,
+) -> Result<SurvivingData, Error> {
     let spinner = progress::spinner("reading the Raft logs and all rows".to_owned());
     spinner.enable_steady_tick(Duration::from_millis(100));
-    let data = SurvivingData::read(directories)?;
+    let data = SurvivingData::read(directories, trusted)?;
     if let Some(expected) = context.cluster_id
         && expected != data.cluster
     {
@@ -100,6 +112,19 @@ pub fn read(context: &CliContext, directories: &[PathBuf]) -> Result<SurvivingDa
         )));
     }
     Ok(data)
+}
+
+/// Checks that the operator has chosen a replica of each shard whose replicas differ.
+fn check_undisputed(data: &SurvivingData) -> Result<(), Error> {
+    let mut sources = data.ranges.iter().filter_map(|(_, source)| source.as_ref());
+    match sources.find(|source| source.is_disputed) {
+        None => Ok(()),
+        Some(source) => Err(Error::invalid(format!(
+            "the replicas of shard {} differ, and no majority has the same data. Nothing was done: give the directory \
+             of the node with the right replica with --data, and its ID with --trust",
+            source.shard
+        ))),
+    }
 }
 
 /// Checks that all keys have an intact replica.
@@ -199,7 +224,9 @@ fn source_cells(source: &RangeSource) -> [String; 5] {
         Timestamp::ZERO => "none".to_owned(),
         ts => output::time(ts.unix_ms()),
     };
-    let loss = if source.has_diverged {
+    let loss = if source.is_disputed {
+        "any key: the replicas differ"
+    } else if source.has_diverged {
         "any key: the replica is damaged"
     } else {
         "later writes"

@@ -100,7 +100,7 @@ pub struct Args {
     temporal: Option<String>,
     /// The gRPC addresses of the cluster's nodes. A new node joins this cluster. If the cluster does not exist
     /// yet, the node waits for `kvorum cluster init`. Without this option, a new node bootstraps a single-node
-    /// cluster.
+    /// cluster, which accepts no other nodes. Every node of a larger cluster needs this option.
     #[arg(
         long,
         env = "KVORUM_JOIN",

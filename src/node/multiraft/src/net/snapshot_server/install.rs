@@ -34,6 +34,8 @@ impl SnapshotCall {
             lock,
         } = self;
         group.check_snapshot(vote, &snapshot).map_err(aborted)?;
+        let saved = group.save_before_snapshot(vote, &snapshot).await;
+        saved.map_err(aborted)?;
         let core = group.core();
 
         // If the reply to an earlier `Install` was lost, the sender repeats the call, although the replica already has

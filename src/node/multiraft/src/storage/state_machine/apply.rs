@@ -289,6 +289,9 @@ impl ReplicaStateMachine {
             if self.replica.has_diverged() {
                 records::put(batch, id, RecordKind::Diverged, &());
             }
+            if self.replica.is_disputed() {
+                records::put(batch, id, RecordKind::Disputed, &());
+            }
             created.push(NewShard { id, parent });
         }
         Ok(created)
@@ -317,6 +320,10 @@ impl ReplicaStateMachine {
             tracing::info!(shard = %self.replica.group, absorbed = %shard, "merged two shards");
             if records::has(&*view, *shard, RecordKind::Diverged)? {
                 self.put_diverged(batch);
+            }
+            if records::has(&*view, *shard, RecordKind::Disputed)? {
+                self.replica.is_disputed.store(true, Ordering::Release);
+                records::put(batch, self.replica.group, RecordKind::Disputed, &());
             }
             bootstrap::put_absorbed(batch, *shard);
             reached("merge_applying");

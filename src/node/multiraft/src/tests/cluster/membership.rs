@@ -85,7 +85,7 @@ fn voters(ids: &[u64]) -> BTreeSet<NodeId> {
 
 fn is_removed(leader: &Arc<Group>, id: u64) -> BoxFuture<'static, Result<Option<RemovalVote>>> {
     let leader = Arc::clone(leader);
-    Box::pin(async move { leader.removal_vote(node(id)).await })
+    Box::pin(async move { leader.removal_vote(node(id), None).await })
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]

@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod confirmation;
+mod discarded;
 mod groups;
 mod hibernation;
 mod membership;
@@ -107,6 +108,7 @@ struct Cluster {
     disks: BTreeMap<NodeId, Disk>,
     nodes: BTreeMap<NodeId, TestNode>,
     timing: Timing,
+    discarded: Arc<parking_lot::Mutex<Vec<discarded::SavedWrite>>>,
 }
 
 fn node(id: u64) -> NodeId {
@@ -142,6 +144,7 @@ impl Cluster {
         let mut cluster = Self {
             disks,
             nodes: BTreeMap::new(),
+            discarded: Arc::default(),
             timing,
         };
         for id in ids {
@@ -186,6 +189,11 @@ impl Cluster {
         }
         multiraft.on_call(Arc::new(|from, kind, body| {
             Box::pin(network::answer_call(from, kind, body))
+        }));
+        let saved = Arc::clone(&self.discarded);
+        multiraft.on_discard(Arc::new(move |entries| {
+            saved.lock().extend(discarded::SavedWrite::all(id, entries));
+            Ok(())
         }));
         multiraft.open_groups().await.expect("opens");
         let server_ends = CancellationToken::new();

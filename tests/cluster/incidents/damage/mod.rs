@@ -1,5 +1,7 @@
 //! Data directories that were rolled back, and damaged files.
 
+mod forks;
+
 use std::path::PathBuf;
 
 use kvorum::{Client, ErrorKind};
@@ -115,7 +117,7 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     cluster.assert_equal_replicas().await;
     cluster.kill(victim);
     cluster.nodes[victim].roll_back(&copy);
-    cluster.nodes[victim].join.clear();
+    cluster.nodes[victim].join = vec![cluster.nodes[victim].grpc.clone()];
     cluster.restart(victim);
     write_keys(&client, "later").await;
     assert_rebuilt(&cluster, victim, 40).await;
@@ -123,160 +125,6 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     super::metric(&cluster.nodes[victim], rebuilt)
         .await
         .expect("the alert still fires");
-}
-
-/// Returns a cluster that has lost the keys in `lost/`, and the index of the stopped node that still has them.
-async fn with_fork() -> (Cluster, usize) {
-    let mut cluster = Cluster::start(3, 1).await;
-    let client = cluster.client().await;
-    // Node 3 never sees the other nodes after their copies were made, so it can't notice a rollback.
-    let copies = ["copy-1", "copy-2"].map(|name| cluster.dir.path().join(name));
-    for at in [2, 1, 0] {
-        cluster.kill(at);
-    }
-    for (at, copy) in copies.iter().enumerate() {
-        cluster.nodes[at].copy_data(copy);
-        cluster.restart(at);
-    }
-    write_keys(&client, "lost").await;
-    let forked = cluster.system_leader().await;
-    let victim = 1 - forked;
-    cluster.kill(forked);
-    cluster.kill(victim);
-    cluster.nodes[victim].roll_back(&copies[victim]);
-    // Each round has an election. Afterwards, the term is higher than any that the old leader knows.
-    for _ in 0..3 {
-        for at in [victim, 2] {
-            cluster.kill(at);
-            cluster.restart(at);
-        }
-        // The first client has seen timestamps that these nodes have not issued yet.
-        cluster.wait_serving().await;
-        write_keys(&cluster.client().await, "kept").await;
-    }
-    (cluster, forked)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of_the_fork() {
-    for kind in [ProblemKind::NotMember, ProblemKind::Forked] {
-        let (mut cluster, forked) = with_fork().await;
-        if kind == ProblemKind::Forked {
-            cluster.restart(forked);
-            wait_for_problem(&cluster.nodes[forked], kind).await;
-            assert!(cluster.terminate(forked).await.success());
-        }
-        eventually("the node is marked as lost", async || {
-            let id = (forked + 1).to_string();
-            let (code, text) = command(&cluster.nodes[2], &["cluster", "mark-lost", &id]).await;
-            require(code == 0, text)
-        })
-        .await;
-        let (code, text) =
-            command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8"]).await;
-        assert_eq!(code, 0, "{text}");
-        cluster.add_node_with(&[]).await;
-        cluster
-            .wait_placement("the node is removed", |nodes| nodes.len() == 3)
-            .await;
-
-        cluster.nodes[forked].start_with(&[("KVORUM_REJOIN", "true")]);
-        let node = &cluster.nodes[forked];
-        eventually("the node refuses to join", async || {
-            require(node.log().contains("not joining again"), node.log())
-        })
-        .await;
-        let (_, advice) = super::http_get(node, "/readyz").await.expect("a reply");
-        assert!(
-            advice.contains(kind.name()) && advice.contains("save its rows"),
-            "{advice}"
-        );
-        assert!(
-            !advice.contains("delete") && !node.log().contains("delete "),
-            "{advice} {}",
-            node.log()
-        );
-        assert!(cluster.terminate(forked).await.success());
-        let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
-        runbook::run(&cluster, "forked#Save the lost writes", &[("DATA", &*data)]).await;
-        assert_lost_writes_are_saved(&cluster).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
-    let (mut cluster, forked) = with_fork().await;
-    let client = cluster.client().await;
-
-    cluster.restart(forked);
-    let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;
-    assert!(message.contains("has committed entry"), "{message}");
-    assert!(
-        cluster.nodes[forked]
-            .log()
-            .contains("the data of this node is damaged")
-    );
-    for _ in 0..100 {
-        assert_eq!(
-            client.get("lost/00").await.expect("read"),
-            None,
-            "all reads agree"
-        );
-    }
-    assert!(cluster.terminate(forked).await.success());
-    let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
-    let (code, text) = command(&cluster.nodes[2], &["doctor", "--data", &data]).await;
-    assert!(code == 1 && text.contains("error (forked)"), "{text}");
-    let variables = [("DATA", &*data), ("NODE", &*(forked + 1).to_string())];
-    runbook::run(&cluster, "forked#Save the lost writes", &variables).await;
-    cluster.restart(forked);
-    runbook::run(&cluster, "forked#Replace the node", &variables).await;
-    assert_rebuilt(&cluster, forked, 20).await;
-    assert_lost_writes_are_saved(&cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_replica_that_was_replaced_while_its_node_was_down_keeps_the_only_copy_of_writes() {
-    let (mut cluster, forked) = with_fork().await;
-    eventually("the cluster replaces nodes that are down", async || {
-        let (code, text) = command(
-            &cluster.nodes[2],
-            &["cluster", "settings", "--max-moves=8", "--grace=5s"],
-        )
-        .await;
-        require(code == 0, text)
-    })
-    .await;
-    cluster.add_node_with(&[]).await;
-    cluster
-        .wait_placement("the replica is replaced", |nodes| {
-            nodes.len() == 4 && nodes[3].replicas == 1 && nodes[forked].replicas == 0
-        })
-        .await;
-
-    cluster.restart(forked);
-    let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;
-    assert!(message.contains("doesn't have it"), "{message}");
-    assert!(cluster.terminate(forked).await.success());
-    let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
-    runbook::run(&cluster, "forked#Save the lost writes", &[("DATA", &*data)]).await;
-    assert_lost_writes_are_saved(&cluster).await;
-}
-
-async fn assert_lost_writes_are_saved(cluster: &Cluster) {
-    let mut salvage = Process::new(cluster.dir.path(), "salvage");
-    salvage.start();
-    salvage.wait_state("serving").await;
-    let rows = runbook::run(
-        cluster,
-        "forked#Find the lost writes",
-        &[("SCRATCH", &salvage.grpc)],
-    )
-    .await;
-    assert!(rows.contains("lost/19"), "{rows}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
