@@ -68,7 +68,10 @@ pub fn check_message_of<T: serde::Serialize + DeserializeOwned>(name: &str, _: P
 /// Like [`check`], for a file in JSON. The type may gain fields that have a default.
 pub fn check_json<T: serde::Serialize + DeserializeOwned>(name: &str) {
     let keeps_all_fields = |json: &[u8]| {
-        let rewritten = serde_json::from_slice::<T>(json).and_then(serde_json::to_value);
+        // `to_value` would reject numbers of 128 bits.
+        let rewritten = serde_json::from_slice::<T>(json)
+            .and_then(|value| serde_json::to_vec(&value))
+            .and_then(|text| serde_json::from_slice(&text));
         match (rewritten, serde_json::from_slice(json)) {
             (Ok(rewritten), Ok(original)) => contains_json(&rewritten, &original),
             _ => false,
