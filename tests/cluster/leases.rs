@@ -220,8 +220,15 @@ async fn restored_keys_keep_their_leases_and_missing_leases_must_be_allowed(back
         .put_with_lease("a/incremental", "", lease)
         .await
         .expect("written");
+    let brief = client.leases().grant(LONG).await.expect("granted").id;
+    client
+        .put_with_lease("brief", "", brief)
+        .await
+        .expect("written");
     let before_revoke = client.timestamp().await.expect("a timestamp");
-    client.leases().revoke(ended).await.expect("revoked");
+    for lease in [ended, brief] {
+        client.leases().revoke(lease).await.expect("revoked");
+    }
     backups.run(on(&cluster), "create --incremental");
     drop(cluster);
 
@@ -259,7 +266,8 @@ async fn restored_keys_keep_their_leases_and_missing_leases_must_be_allowed(back
     wait_for_keys(&client, &["a/plain"]).await;
     drop(cluster);
 
-    // At this timestamp, `a/ended` exists. But the next backup has only the other lease.
+    // At this timestamp, `brief` exists. But in version 1, neither backup has its lease.
+    backups.pose_as_version_1();
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let restore = format!("restore --at {before_revoke}");
@@ -267,7 +275,7 @@ async fn restored_keys_keep_their_leases_and_missing_leases_must_be_allowed(back
     assert!(refusal.contains("would delete 1 of"), "{refusal}");
     assert!(keys(&client).await.is_empty());
     backups.run(on(&cluster), &format!("{restore} --allow-missing-leases"));
-    wait_for_keys(&client, &["a/full", "a/incremental", "a/plain"]).await;
+    wait_for_keys(&client, &["a/ended", "a/full", "a/incremental", "a/plain"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

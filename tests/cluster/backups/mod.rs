@@ -1,5 +1,7 @@
 //! Tests backups of running clusters, and their restore into other clusters.
 
+mod checks;
+mod offline;
 mod s3;
 mod storage;
 
@@ -14,6 +16,8 @@ use kvorum::client::{
     Credentials, IndexKind, IndexSpec, SagaStart, SagaStatus, ScanOptions, Timestamp,
 };
 use kvorum_test_support::seeded;
+use kvorum_types::KeyRange;
+use kvorum_types::codec::keyspace;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
@@ -84,10 +88,24 @@ pub async fn stall_restore(
 ) -> StalledCommand {
     let command = backups.command(on(cluster), arguments);
     let client = cluster.client().await;
+    let key = KeyRange::single(keyspace::user_key(b"020"));
     StalledCommand::start(command, async || {
-        client.get("020").await.expect("read").is_some()
+        let page = client.connection().read_for_backup(&key, Timestamp::ZERO);
+        !page.await.expect("read").rows.is_empty()
     })
     .await
+}
+
+/// Checks that a request has failed because of an unfinished restore, with the way out.
+#[track_caller]
+pub fn assert_offline<T>(what: &str, result: kvorum::Result<T>) {
+    let error = result
+        .err()
+        .unwrap_or_else(|| panic!("{what} has succeeded"));
+    assert!(
+        error.kind == kvorum::ErrorKind::Unavailable && error.message.contains("abandon-restore"),
+        "{what}: {error:?}"
+    );
 }
 
 /// The keys are spread over all shards.

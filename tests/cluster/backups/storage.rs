@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use kvorum_backup_tool::{EncryptionKey, Manifest, seal, unseal};
+use kvorum_types::ClusterVersion;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -154,6 +156,22 @@ impl Backups {
         match &self.s3 {
             Some(s3) => s3.call("GET", &format!("bucket/backups/{file}"), None),
             None => fs::read(self.directory().join(file)).expect("readable"),
+        }
+    }
+
+    /// Makes all backups claim version 1, in which they have no changes of system records.
+    pub fn pose_as_version_1(&self) {
+        let key = fs::read_to_string(self.key_file()).expect("readable");
+        let key = EncryptionKey::parse(&key).expect("a key");
+        for file in self.files("manifest") {
+            let json = unseal(self.read(&file).into(), &file, Some(&key)).expect("intact");
+            let mut manifest = Manifest::decode(&json).expect("a manifest");
+            manifest.cluster_version = ClusterVersion::FIRST;
+            let json = manifest.encode().expect("encoded");
+            self.write(
+                &file,
+                Some(&seal(&json, &file, Some(&key)).expect("sealed")),
+            );
         }
     }
 

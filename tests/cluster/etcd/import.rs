@@ -103,7 +103,14 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
         write_round(&mut source, round).await;
     }
     assert_eq!(next_event()["event"], "following");
-    let during = revision(target.get("kept", None).await.expect("read").header());
+    assert!(target.get("kept", None).await.is_err());
+    let during = cluster
+        .client()
+        .await
+        .timestamp()
+        .await
+        .expect("a timestamp");
+    let during = during.0.cast_signed();
     etcd.restart().await;
     source = connect(&etcd.address).await;
     source.lease_revoke(leases[1]).await.expect("revoked");
@@ -157,6 +164,8 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
     let etcd = RealEtcd::start(&["--max-request-bytes", "3000000"]).await;
     let mut source = connect(&etcd.address).await;
     let mut target = connect(&cluster.nodes[0].etcd).await;
+    let replace = import(&cluster, &etcd, &["--no-follow", "--replace"]).output();
+    assert_fails(replace, 2, "the source has no keys");
     let repeat = || import(&cluster, &etcd, &["--no-follow"]).output();
     write_round(&mut source, 0).await;
     let lease = source.lease_grant(600, None).await.expect("granted").id();
@@ -213,7 +222,7 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
         "{saved:?}"
     );
 
-    // Meanwhile, etcd changes and compacts, the copy of the lease ends, and a client writes too early.
+    // Meanwhile, etcd changes and compacts, the copy of the lease ends, and a client tries to write too early.
     source
         .put("zz-large", "small", None)
         .await
@@ -221,9 +230,7 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
     let deleted = revision(source.delete("z/1", None).await.expect("deleted").header());
     source.compact(deleted, None).await.expect("compacted");
     target.lease_revoke(lease).await.expect("revoked");
-    target.put("early", "", None).await.expect("written");
-    assert_fails(repeat(), 2, "is newer than the source");
-    target.delete("early", None).await.expect("deleted");
+    assert!(target.put("early", "", None).await.is_err());
     let other = RealEtcd::start(&["--initial-cluster-token", "other"]).await;
     assert_fails(
         import(&cluster, &other, &["--no-follow"]).output(),

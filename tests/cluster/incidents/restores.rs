@@ -15,7 +15,9 @@ use kvorum_protocol::v1;
 
 use super::backups::wait_for_backup_age;
 use super::{require, wait_for_problem, wait_until_healthy};
-use crate::backups::{Backups, fill, on, replace, rows, stall_restore, test_each_storage};
+use crate::backups::{
+    Backups, assert_offline, fill, on, replace, rows, stall_restore, test_each_storage,
+};
 use crate::etcd::{self, assert_compacted, connect, contents, next_response};
 use crate::raw;
 use crate::support::{Cluster, Process, WITH_ETCD, connect_client, eventually, kvorum};
@@ -323,19 +325,22 @@ async fn prepare_long_restore(backups: &Backups) -> Cluster {
 async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Backups) {
     let cluster = prepare_long_restore(&backups).await;
     let client = cluster.client().await;
-    let stalled = stall_restore(&backups, &cluster, "restore").await;
     let ttl = Duration::from_secs(3);
     let lease = client.leases().grant(ttl).await.expect("granted").id;
-    client
-        .put_with_lease("leased", "", lease)
-        .await
-        .expect("written");
+    // The renewals fail as soon as the lease is offline.
+    let holder = client.clone();
+    let renewals = tokio::spawn(async move { holder.connection().hold_lease(lease.0).await });
+    let stalled = stall_restore(&backups, &cluster, "restore").await;
+    assert_eq!(
+        renewals.await.expect("no panic").kind,
+        ErrorKind::Unavailable
+    );
     let during = client.timestamp().await.expect("a timestamp");
     tokio::join!(
         wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished),
         tokio::time::sleep(ttl * 3 / 2)
     );
-    assert!(client.get("leased").await.expect("read").is_some());
+    assert_offline("get", client.get("020").await);
 
     backups
         .runbook(
@@ -343,6 +348,10 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
             "restore-unfinished#Finish the restore",
         )
         .await;
+    client
+        .put_with_lease("leased", "", lease)
+        .await
+        .expect("the lease still exists");
     let newer = client.put("159", "newer").await.expect("written").commit_ts;
     client
         .connection()
@@ -379,7 +388,9 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
         .subscribe(SubscribeOptions::prefix("leased").since(Since::Oldest))
         .expect("valid");
     let expired = loop {
-        if let ChangeEvent::Changes(deletion) = changes.recv().await.expect("an event").event {
+        if let ChangeEvent::Changes(deletion) = changes.recv().await.expect("an event").event
+            && deletion.changes[0].value.is_none()
+        {
             break deletion.commit_ts;
         }
     };
@@ -398,11 +409,6 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     let cluster = prepare_long_restore(&backups).await;
     let client = cluster.client().await;
     let stalled = stall_restore(&backups, &cluster, "restore").await;
-    client
-        .sagas()
-        .define_json(r#"{"name":"s","version":1,"steps":[{"name":"a","signal":"go"}]}"#)
-        .await
-        .expect("defined");
     client
         .indexes()
         .create(
@@ -479,11 +485,8 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
             .fail(on(&cluster), "abandon-restore --yes", 2)
             .contains("no restore is unfinished")
     );
-    assert_eq!(
-        partial.run(on(&cluster), "restore --prefix other")["may_lack_keys"],
-        true
-    );
-    client.delete("other").await.expect("deleted");
+    let refusal = partial.fail(on(&cluster), "restore --prefix 0", 2);
+    assert!(refusal.contains("was unfinished"), "{refusal}");
     assert_eq!(
         later.run(on(&cluster), "restore --prefix other")["may_lack_keys"],
         false
@@ -492,7 +495,7 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_to_a_time_that_may_be_within_an_import_warns() {
+async fn version_1_refuses_a_time_that_may_be_within_an_import() {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let imported = Backups::new();
@@ -508,15 +511,25 @@ async fn a_restore_to_a_time_that_may_be_within_an_import_warns() {
     imported.run(on(&cluster), "restore --prefix a");
     let after = client.timestamp().await.expect("a timestamp");
     backups.run(on(&cluster), "create --incremental");
+    backups.pose_as_version_1();
 
-    for (at, warns) in [
+    for (at, is_refused) in [
         (format!(" --at {before}"), false),
         (format!(" --at {after}"), true),
         (String::new(), false),
     ] {
         client.delete("a").await.expect("deleted");
-        let report = backups.run(on(&cluster), &format!("restore --prefix a{at}"));
-        assert_eq!(report["may_lack_keys"], warns, "{at}");
+        let mut restore = format!("restore --prefix a{at}");
+        if is_refused {
+            let refusal = backups.fail(on(&cluster), &restore, 2);
+            assert!(refusal.contains("may have been unfinished"), "{refusal}");
+            restore += " --allow-unfinished";
+        }
+        assert_eq!(
+            backups.run(on(&cluster), &restore)["may_lack_keys"],
+            is_refused,
+            "{at}"
+        );
     }
 }
 
@@ -537,9 +550,10 @@ async fn a_restore_that_continues_after_the_imported_rows_still_warns() {
     fill(&client).await;
     let at = client.timestamp().await.expect("a timestamp");
     backups.run(on(&cluster), "create --incremental --file-mib 1");
+    backups.pose_as_version_1();
 
     let cluster = replace(cluster, 1, 1).await;
-    let restore = format!("restore --at {at}");
+    let restore = format!("restore --allow-unfinished --at {at}");
     drop(stall_restore(&backups, &cluster, &restore).await);
     let report = backups.run(on(&cluster), &restore);
     assert_eq!(report["resumed"], true);

@@ -415,6 +415,16 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         start: "\x01".into(),
         end: Some("\x02".into()),
     });
+    let range = |start: &'static str, end: &'static str| KeyRange {
+        start: start.into(),
+        end: Some(end.into()),
+    };
+    let changes = backup_request::What::Changes(
+        message!(BackupChanges, range: range("\0lease/", "\0lease0"), after_ts: now, up_to_ts: now),
+    );
+    let online = backup_request::What::SetAccess(
+        message!(RestoreAccess, record: "\0restore", range: range("\x01", "\x02"), may_read: true, may_write: true, epoch_ts: now),
+    );
     let protection = |action: protection_request::Action, owner: &str| {
         let request = message!(ProtectionRequest, action: action, owner: owner);
         Request::Backup(message!(BackupRequest, what: backup_request::What::Protection(request)))
@@ -533,6 +543,16 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             "backup",
             "admin cluster",
             Request::Backup(message!(BackupRequest, what: backup_request::What::AdvancePastTs(1))),
+        ),
+        (
+            "backup",
+            "read backup",
+            Request::Backup(message!(BackupRequest, what: changes)),
+        ),
+        (
+            "backup",
+            "admin cluster",
+            Request::Backup(message!(BackupRequest, what: online)),
         ),
         (
             "backup",

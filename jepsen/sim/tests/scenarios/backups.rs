@@ -298,13 +298,6 @@ fn a_restore_that_has_only_verified_files_never_touches_the_keys_of_clients() {
                     .message
                     .contains("already has keys")
             );
-            if is_killed {
-                let prefix = KeyPrefix::plain("k/");
-                assert_eq!(
-                    kvorum_backup_tool::abandon_restore(&client, Some(&prefix), NO_PROGRESS).await,
-                    Ok(false)
-                );
-            }
             assert!(!has_record().await);
             assert_eq!(rows(&client).await, [("k/1".into(), "new".into())]);
         }

@@ -73,6 +73,9 @@ pub enum ErrorCause {
     UntrustedCertificate,
     /// A read that must not block needs a row from disk. A node repeats the read, so clients never see this cause.
     NotCached,
+    /// A restore or an import has not completed the keys. The kind is [`ErrorKind::Unavailable`]. The client library
+    /// doesn't retry the request.
+    RestoreUnfinished,
 }
 
 /// The presumed leader of a shard.
@@ -257,6 +260,14 @@ impl Error {
             disk_full: true,
             ..Self::unavailable(message)
         }
+    }
+
+    /// Creates the error for keys that a restore or an import has taken offline.
+    pub fn offline() -> Self {
+        let message = "the data is offline, because a restore or an import is unfinished. This attempt did nothing. If \
+                       that command is no longer running, repeat `kvorum backup restore` or `kvorum import` with the same \
+                       arguments, or give it up with `kvorum backup abandon-restore`";
+        Self::unavailable(message).with_cause(ErrorCause::RestoreUnfinished)
     }
 
     /// Sets the specific cause.

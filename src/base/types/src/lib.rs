@@ -47,7 +47,7 @@ mod version;
 pub use budget::{BudgetExceeded, BudgetKind};
 pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{BatchResult, BatchStep, Operation, Outcome};
-pub use constraint::{ConstraintStage, WriteConstraint};
+pub use constraint::{ConstraintStage, RangeAccess, RestoreStage, WriteConstraint};
 pub use descriptor::{NodeRecord, ShardDescriptor};
 pub use error::{
     Conflict, ConflictReason, DuplicateValue, Error, ErrorCause, ErrorKind, LeaderHint, Moved,

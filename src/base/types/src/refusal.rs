@@ -64,6 +64,8 @@ pub enum Refusal {
     },
     /// The shard can't have another write constraint until an ended one has expired.
     TooManyConstraints,
+    /// A restore or an import has taken one of the keys offline. This refusal is not recorded.
+    Offline,
 }
 
 /// The reason why a shard can't absorb another one.

@@ -187,6 +187,8 @@ pub struct TxnPart {
     /// too long for the locking reads of other transactions. If set, the commit is rolled back, and the next attempt
     /// takes its turn. Otherwise it might never succeed, so it may overtake them.
     pub can_lock: bool,
+    /// Whether the transaction may use keys that are [offline](crate::RangeAccess::Offline). Only nodes set this.
+    pub includes_offline: bool,
 }
 
 impl TxnPart {
@@ -271,6 +273,7 @@ impl TxnPart {
                 .filter_map(|deleted| deleted.intersect(range))
                 .collect(),
             can_lock: self.can_lock,
+            includes_offline: self.includes_offline,
             conditions: self
                 .conditions
                 .iter()
@@ -546,6 +549,8 @@ pub enum AbortReason {
     ConstraintChanged,
     /// A key that the transaction has read or adds to has expired before the commit (rule R18).
     Expired { at: Timestamp },
+    /// A restore or an import has taken one of the keys offline.
+    Offline,
 }
 
 /// The outcome of a command of the commit protocol.

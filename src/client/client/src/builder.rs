@@ -284,6 +284,7 @@ impl ClientBuilder {
                 shared: Arc::new(shared),
                 deadline,
                 policy: self.policy,
+                includes_offline: false,
             },
         })
     }

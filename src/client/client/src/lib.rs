@@ -233,6 +233,18 @@ impl Client {
         }
     }
 
+    /// Returns a client whose subscriptions and reads of several keys include the keys of an unfinished restore. This
+    /// is for kvorum's own crates, whose work on other keys must continue.
+    #[doc(hidden)]
+    pub fn including_offline(&self) -> Self {
+        Self {
+            connection: Connection {
+                includes_offline: true,
+                ..self.connection.clone()
+            },
+        }
+    }
+
     /// Returns the protocol-level connection, for kvorum's own crates.
     #[doc(hidden)]
     pub fn connection(&self) -> &Connection {

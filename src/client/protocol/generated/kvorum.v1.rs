@@ -1005,6 +1005,10 @@ pub struct Header {
     /// The user for whom a node has forwarded the request. Ignored unless the caller is a node.
     #[prost(string, tag = "5")]
     pub on_behalf_of: ::prost::alloc::string::String,
+    /// In a `Session`: `changes_page`, and `get_many` at a timestamp, also return the incomplete keys of an unfinished
+    /// restore. This is for backups and for the nodes' own work.
+    #[prost(bool, tag = "6")]
+    pub include_offline: bool,
 }
 /// Identifies a write across retries.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2617,6 +2621,9 @@ pub struct Error {
     /// With kind `denied`: the node belongs to another cluster than the request names.
     #[prost(bool, tag = "9")]
     pub other_cluster: bool,
+    /// With kind `unavailable`: a restore or an import has not completed the keys. Other nodes refuse the request too.
+    #[prost(bool, tag = "10")]
+    pub restore_unfinished: bool,
 }
 /// Why a commit did not take effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2742,7 +2749,7 @@ pub struct Shard {
 pub struct BackupRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub what: ::core::option::Option<backup_request::What>,
 }
 /// Nested message and enum types in `BackupRequest`.
@@ -2773,7 +2780,40 @@ pub mod backup_request {
         /// Only the leader of the system shard serves this.
         #[prost(message, tag = "9")]
         Protection(super::ProtectionRequest),
+        /// Reads a page of the changes of system records. Any replica of the system shard can serve this.
+        #[prost(message, tag = "10")]
+        Changes(super::BackupChanges),
+        /// Sets the access to the keys that a range has in its first shard. `next` in the reply is the start of the others.
+        #[prost(message, tag = "11")]
+        SetAccess(super::RestoreAccess),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupChanges {
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The page has the first changes after `after_ts`, up to `up_to_ts`.
+    #[prost(uint64, tag = "2")]
+    pub after_ts: u64,
+    #[prost(uint64, tag = "3")]
+    pub up_to_ts: u64,
+}
+/// What clients may do with the keys of a restore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreAccess {
+    /// The key of the restore's record.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub record: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+    #[prost(bool, tag = "3")]
+    pub may_read: bool,
+    #[prost(bool, tag = "4")]
+    pub may_write: bool,
+    /// The commit timestamp with which the sender has last written the record. After a request with a later one, this
+    /// request fails with `too_old`.
+    #[prost(uint64, tag = "5")]
+    pub epoch_ts: u64,
 }
 /// Lists or changes the protected timestamps, which hold back the garbage collection of all shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2948,6 +2988,9 @@ pub struct BackupReply {
     /// The protections that the request has listed, changed or deleted.
     #[prost(message, repeated, tag = "4")]
     pub protections: ::prost::alloc::vec::Vec<ProtectedTimestamp>,
+    /// The result of `changes` has all changes up to this timestamp, of the keys before `next`.
+    #[prost(uint64, tag = "5")]
+    pub through_ts: u64,
 }
 /// Manages leases. Only available in a `Session`, and only from the leader of the system shard. The `Leases` service
 /// offers the same calls.

@@ -231,6 +231,8 @@ pub struct RequestOptions {
     /// applies. Longer deadlines are reduced to the maximum.
     pub deadline: Duration,
     pub id: Option<RequestId>,
+    /// Whether a read may return the keys of an unfinished restore.
+    pub includes_offline: bool,
 }
 
 impl Default for RequestOptions {
@@ -239,6 +241,7 @@ impl Default for RequestOptions {
             cluster: None,
             deadline: Duration::from_millis(limits::DEFAULT_DEADLINE_MS),
             id: None,
+            includes_offline: false,
         }
     }
 }
@@ -275,6 +278,7 @@ pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
         cluster,
         deadline: Duration::from_millis(deadline_ms),
         id,
+        includes_offline: header.include_offline,
     })
 }
 

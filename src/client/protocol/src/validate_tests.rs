@@ -130,6 +130,7 @@ fn timestamps_and_ids_are_well_formed() {
 fn headers_have_defaults_and_caps() {
     assert_eq!(header(None), Ok(RequestOptions::default()));
     let with = |deadline_ms, cluster_id: &str| v1::Header {
+        include_offline: false,
         trace_parent: String::new(),
         on_behalf_of: String::new(),
         cluster_id: cluster_id.into(),

@@ -43,6 +43,8 @@ pub struct Connection {
     pub shared: Arc<ConnectionState>,
     pub deadline: Deadline,
     pub policy: ReadPolicy,
+    /// Whether reads also return the keys of an unfinished restore.
+    pub includes_offline: bool,
 }
 
 /// The state that all clones of a client share.

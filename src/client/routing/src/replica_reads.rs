@@ -155,7 +155,9 @@ fn outcome_of(result: &LinkResult, took_us: u64) -> ReadOutcome {
             Some(ErrorKind::Unavailable) if error.overloaded => {
                 ReadOutcome::Failed(ReadFailure::Overloaded)
             }
-            Some(ErrorKind::Unavailable) => ReadOutcome::Failed(ReadFailure::Stale),
+            Some(ErrorKind::Unavailable) if !error.restore_unfinished => {
+                ReadOutcome::Failed(ReadFailure::Stale)
+            }
             // An invalid or misrouted request says nothing about the node.
             _ => ReadOutcome::Cancelled { waited_us: took_us },
         },
@@ -380,6 +382,8 @@ pub struct ReadRouting<'a> {
     pub is_long_poll: bool,
     /// Whether the timestamp in the reply is new, that is, issued after the request was sent.
     pub is_latest: bool,
+    /// Whether the read also returns the keys of an unfinished restore.
+    pub includes_offline: bool,
 }
 
 impl ReadRouting<'_> {

@@ -25,7 +25,7 @@ use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::keyspace;
 use kvorum_types::limits::DEFAULT_DEADLINE_MS;
-use kvorum_types::{Error, ErrorKind, NodeId, RequestId, Result, Timestamp};
+use kvorum_types::{Error, ErrorCause, ErrorKind, NodeId, RequestId, Result, Timestamp};
 
 /// The pause before the next attempt if the cached map doesn't contain the shard.
 const MAP_REFRESH_PAUSE: Duration = Duration::from_millis(20);
@@ -129,6 +129,7 @@ impl Connection {
             route: None,
             is_long_poll: false,
             is_latest: false,
+            includes_offline: self.includes_offline,
         }
     }
 }
@@ -251,7 +252,8 @@ impl ConnectionState {
 
             // Send the request, and wait for its result.
             let mut target = chosen.target;
-            let header = self.header(id, soft_deadline - now);
+            let mut header = self.header(id, soft_deadline - now);
+            header.include_offline = read.is_some_and(|routing| routing.includes_offline);
             let request =
                 build(Some(header), &target).map_err(|error| attempts.final_error(error))?;
             let result = match (read, &self.replicas.hedging) {
@@ -309,7 +311,8 @@ impl ConnectionState {
             let is_overload = failure.error.overloaded;
 
             // An overloaded leader is still the leader. Searching for another one would only add load.
-            if !is_overload || read.is_some() {
+            let is_offline = failure.error.has_cause(ErrorCause::RestoreUnfinished);
+            if !is_offline && (!is_overload || read.is_some()) {
                 self.record_failure(&target, &failure, &mut tried);
             }
 
@@ -504,6 +507,7 @@ impl ConnectionState {
             request_id: id.map(convert::request_id_to_proto),
             trace_parent: kvorum_protocol::trace::current().unwrap_or_default(),
             on_behalf_of: String::new(),
+            include_offline: false,
         }
     }
 }

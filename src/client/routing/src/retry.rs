@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::replica_reads::ReadRouting;
 use kvorum_pacing::Backoff;
-use kvorum_types::{Error, ErrorKind, RequestId};
+use kvorum_types::{Error, ErrorCause, ErrorKind, RequestId};
 
 /// The minimum time that must be left for another attempt. A shorter attempt would probably get no reply
 /// before the deadline, and the outcome of a write without a reply is unknown.
@@ -155,7 +155,7 @@ impl<'a> RetryState<'a> {
         if is_final && (self.is_commit() || error.is_duplicate()) {
             return RetryDecision::Fail(error.clone());
         }
-        if error.disk_full {
+        if error.disk_full || error.has_cause(ErrorCause::RestoreUnfinished) {
             return RetryDecision::Fail(self.final_error(error.clone()));
         }
 
@@ -231,9 +231,10 @@ impl<'a> RetryState<'a> {
             SendMode::Idempotent | SendMode::IdempotentFor(_) | SendMode::IdempotentAs(_)
         );
         // An idempotent write gets the same result each time, so the last error also holds for an earlier attempt
-        // without a reply. The exception is a full disk: the node then refuses the request without looking for the effect
-        // of an earlier attempt.
-        let holds_for_all = is_idempotent && !error.disk_full;
+        // without a reply. The exceptions are a full disk and offline keys: the node then refuses the request without
+        // looking for the effect of an earlier attempt.
+        let holds_for_all =
+            is_idempotent && !error.disk_full && !error.has_cause(ErrorCause::RestoreUnfinished);
         match &self.no_reply {
             Some(why) if self.has_unknown_outcome() && !holds_for_all => {
                 Error::undetermined(format!(

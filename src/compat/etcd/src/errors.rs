@@ -2,7 +2,7 @@
 
 use tonic::{Code, Status};
 
-use kvorum_types::{Error, ErrorKind};
+use kvorum_types::{Error, ErrorCause, ErrorKind};
 
 /// The metadata that contains kvorum's own description of an error.
 pub const DETAILS: &str = "kvorum-error";
@@ -76,6 +76,9 @@ pub fn to_status(error: Error) -> Status {
     let status = match error.kind {
         _ if error.overloaded => too_many_requests(),
         _ if error.disk_full => no_space(),
+        _ if error.has_cause(ErrorCause::RestoreUnfinished) => {
+            return Status::unavailable(format!("kvorum: {}", error.message));
+        }
         ErrorKind::Invalid => {
             return Status::invalid_argument(format!("kvorum: {}", error.message));
         }

@@ -284,7 +284,14 @@ impl LeaseRows<'_> {
     ///
     /// Usually, this takes one transaction. If there are too many keys for it or for the disk, or if it conflicts with
     /// writes that attach more keys, the lease is first marked as ending. No key can be attached after that.
+    ///
+    /// This includes keys that are offline. The result is the same as if the lease ended after their restore.
     pub async fn end(&self, id: u64, reason: DeletionReason<'_>) -> Result<Timestamp> {
+        let client = &self.client.including_offline();
+        LeaseRows { client, ..*self }.delete(id, reason).await
+    }
+
+    async fn delete(&self, id: u64, reason: DeletionReason<'_>) -> Result<Timestamp> {
         let mut had_conflict = false;
         let mut max_keys = MAX_KEYS;
         let mut permit = None;
@@ -338,6 +345,7 @@ impl LeaseRows<'_> {
     ) -> Result<Option<TxnPart>> {
         let mut part = TxnPart {
             reads: vec![keyspace::lease_record(id)],
+            includes_offline: true,
             ..TxnPart::default()
         };
         match (reason, &lease.record) {

@@ -16,8 +16,8 @@ use super::ranges::{merge, split};
 use super::{batch, counter, expiry, gc, single};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    Decision, KeyRange, Operation, Outcome, Refusal, RequestId, Result, Timestamp, TxnCommand,
-    WriteConstraint,
+    ConstraintStage, Decision, KeyRange, Operation, Outcome, Refusal, RequestId, RestoreStage,
+    Result, Timestamp, TxnCommand, WriteConstraint,
 };
 
 /// Returns whether an operation may change other fields of the [`ShardState`](super::ShardState) than its counts.
@@ -102,7 +102,10 @@ pub(super) fn execute(
                 range: context.range().clone(),
             })
         }
-        Operation::SetConstraint(constraint) => set_constraint(context, constraint),
+        Operation::SetConstraint(constraint) => match constraint.stage {
+            ConstraintStage::Restore(stage) => set_access(context, constraint, stage),
+            _ => set_constraint(context, constraint),
+        },
     }
 }
 
@@ -122,6 +125,32 @@ fn set_constraint(
     let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &range)?;
     Ok(Outcome::ConstraintSet {
         range,
+        has_earlier_locks: oldest.is_some_and(|oldest| oldest.prepare_ts < since),
+    })
+}
+
+/// Sets the access to the shard's part of the keys of a restore.
+fn set_access(
+    context: &mut CommandContext<'_, '_>,
+    constraint: &WriteConstraint,
+    stage: RestoreStage,
+) -> Result<Outcome> {
+    let Some(part) = context.range().intersect(&constraint.range) else {
+        return Ok(Outcome::Refused(Refusal::OutOfRange));
+    };
+    // The shard has forgotten the requests before its safe point, which may have superseded this one.
+    if stage.epoch < context.state.safe_point {
+        let age_ms = context.timestamp.ms().saturating_sub(stage.epoch.ms());
+        return Ok(Outcome::Refused(Refusal::TooOld { age_ms }));
+    }
+    let constraints = &mut context.state.constraints;
+    let since = match constraints.set_access(&constraint.rule, &part, stage, context.timestamp) {
+        Ok(since) => since,
+        Err(refusal) => return Ok(Outcome::Refused(refusal)),
+    };
+    let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &part)?;
+    Ok(Outcome::ConstraintSet {
+        range: context.range().clone(),
         has_earlier_locks: oldest.is_some_and(|oldest| oldest.prepare_ts < since),
     })
 }
@@ -193,6 +222,7 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
             let seen_ts = earlier_ts_in(command)?;
             (seen_ts >= context.timestamp).then_some(Refusal::FutureId { seen_ts })
         }
+        _ if context.state.constraints.refuses_command(operation) => Some(Refusal::Offline),
         _ => context.too_old(),
     }
 }

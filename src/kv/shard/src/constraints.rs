@@ -18,7 +18,9 @@
 //!                             their locks; the constraint stays as long as earlier requests can be retried
 //! ```
 //!
-//! Deletions are never checked.
+//! Deletions are never checked. The constraints of restores have other stages, which [`offline`] describes.
+
+mod offline;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -41,6 +43,10 @@ struct InstalledConstraint {
 }
 
 impl InstalledConstraint {
+    fn is_rule(&self) -> bool {
+        !matches!(self.constraint.stage, ConstraintStage::Restore(_))
+    }
+
     fn affects(&self, writes: &[TxnWrite]) -> bool {
         writes
             .iter()
@@ -58,21 +64,26 @@ impl WriteConstraints {
         all.starting_at(start)
     }
 
+    /// Returns whether no feature has a constraint.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.rules().next().is_none()
+    }
+
+    /// Returns the constraints of features, and not those of restores.
+    fn rules(&self) -> impl Iterator<Item = &InstalledConstraint> {
+        self.0.iter().filter(|installed| installed.is_rule())
     }
 
     /// Returns whether a key is constrained, or was constrained during the lifetime of a request id. Unlike
     /// [`covers`](Self::covers), this includes the constraints that have ended.
     pub fn has_covered(&self, key: &[u8]) -> bool {
-        self.0
-            .iter()
+        self.rules()
             .any(|installed| installed.constraint.range.contains(key))
     }
 
     /// Returns whether only transactions may write values to a key.
     pub fn covers(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|InstalledConstraint { constraint, .. }| {
+        self.rules().any(|InstalledConstraint { constraint, .. }| {
             constraint.stage != ConstraintStage::Ended && constraint.range.contains(key)
         })
     }
@@ -80,7 +91,7 @@ impl WriteConstraints {
     /// Returns the rules that may apply to a transaction.
     pub fn rules_for(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> Vec<Bytes> {
         let mut rules = Vec::new();
-        for installed in &self.0 {
+        for installed in self.rules() {
             let ended_before_start =
                 installed.constraint.stage == ConstraintStage::Ended && installed.since <= start_ts;
             if !ended_before_start && installed.affects(writes) {
@@ -92,7 +103,7 @@ impl WriteConstraints {
 
     /// Returns whether a rule for these writes may have begun or ended after `start_ts`.
     pub(super) fn changed_after(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> bool {
-        self.0.iter().any(|installed| {
+        self.rules().any(|installed| {
             installed.constraint.stage != ConstraintStage::Announced
                 && start_ts < installed.since
                 && installed.affects(writes)
@@ -151,7 +162,8 @@ impl WriteConstraints {
     /// Adds the constraints of an absorbed shard. If both shards have a constraint in different stages, the merged
     /// shard gets the later stage. The keys of one shard enter that stage only with the merge, so it counts from `now`.
     pub(super) fn absorb(&mut self, other: &Self, now: Timestamp) {
-        for theirs in &other.0 {
+        self.absorb_restores(other);
+        for theirs in other.rules() {
             match self
                 .0
                 .iter_mut()

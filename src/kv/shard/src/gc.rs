@@ -48,6 +48,7 @@ pub(super) fn advance_safe_point(
         .inherited
         .retain(|history| history.through > state.safe_point);
     state.constraints.expire(timestamp);
+    state.constraints.forget_periods(state.safe_point);
     Ok(Outcome::SafePoint {
         safe_point: state.safe_point,
     })

@@ -3,6 +3,9 @@
 //!
 //! A *feature* is a part of a node that is built on transactions, such as indexes or sagas. All keys here include their
 //! keyspace byte. Reads are never forwarded: they fail with `Moved` if this node has no replica of the shard.
+//!
+//! A feature can't read its own rows while a restore has taken them offline. It can read offline user keys, because it
+//! must check the restore's own writes. But it can't commit a transaction that has read them.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
@@ -22,6 +25,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_shard::{PageRequest, ScanPage};
 use kvorum_two_phase_commit::TxnCommit;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{
     Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp,
     TxnPart, TxnWrite, WriteConstraint,
@@ -171,7 +175,9 @@ impl InternalRows {
         let candidates = keys.iter().take(MAX_KEYS);
         let in_shard = candidates.take_while(|key| range.contains(key)).count();
         let keys = &keys[..in_shard.max(1)];
-        let response = self.reads(&replica, deadline).get_many(keys, at).await?;
+        let reader = self.reads(&replica, deadline);
+        let reader = reader.including_offline(is_user_key(first));
+        let response = reader.get_many(keys, at).await?;
         Ok((response.at, response.value))
     }
 
@@ -190,12 +196,13 @@ impl InternalRows {
         max_rows: usize,
         deadline: Instant,
     ) -> Result<ScanPage> {
+        let includes_offline = is_user_key(&range.start);
         let request = PageRequest {
             direction,
             max_rows,
             ..PageRequest::new(range, Timestamp::ZERO)
         };
-        self.page_of(request, at, deadline).await
+        self.page_of(request, at, includes_offline, deadline).await
     }
 
     /// Like [`page`](Self::page), with all options of a request.
@@ -203,6 +210,7 @@ impl InternalRows {
         &self,
         request: PageRequest,
         at: ReadAt,
+        includes_offline: bool,
         deadline: Instant,
     ) -> Result<ScanPage> {
         count_read();
@@ -226,7 +234,9 @@ impl InternalRows {
             range: part.clone(),
             ..request
         };
-        let response = self.reads(&replica, deadline).page(request, at).await?;
+        let reader = self.reads(&replica, deadline);
+        let reader = reader.including_offline(includes_offline);
+        let response = reader.page(request, at).await?;
 
         let mut page = response.value;
         page.next = page.next.or_else(|| rest(&part, &range, direction));
@@ -295,6 +305,7 @@ impl InternalRows {
             replica,
             router: &self.router,
             deadline,
+            includes_offline: false,
         }
     }
 
@@ -346,6 +357,10 @@ impl InternalRows {
         let commit = TxnCommit { id, part }.normalise_internal()?;
         txn_driver::commit(&self.router, commit, deadline).await
     }
+}
+
+fn is_user_key(key: &[u8]) -> bool {
+    key.first() == Some(&keyspace::USER)
 }
 
 /// Returns the first rows of a range as the replica has applied them, without waking the shard.

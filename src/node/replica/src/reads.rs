@@ -29,7 +29,7 @@ use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
     TxnCounts,
 };
-use kvorum_types::{KeyRange, Record, ReplicaRole, Result, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, Record, ReplicaRole, Result, Timestamp, limits};
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +57,8 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// The errors of [`ready`](Self::ready); `Moved` if the key doesn't belong to the shard.
+    /// The errors of [`ready`](Self::ready); `Moved` if the key doesn't belong to the shard; `Unavailable` if the key is
+    /// offline.
     pub async fn get_latest(
         &self,
         key: &Bytes,
@@ -81,6 +82,10 @@ impl Replica {
         let read = move |views: &ReadViews<'_>| {
             // The read searches for locks only if `state.counts` shows any. So the state must be from after the wait above.
             views.read(&target, |state, view| {
+                let contains_key = |range: &KeyRange| range.contains(&target.key);
+                if state.constraints.is_offline(Timestamp::MAX, contains_key) {
+                    return Err(Error::offline());
+                }
                 let resolved = ResolvedTxns::new();
                 shard::read_key(view, state.counts, &target.key, Timestamp::MAX, &resolved)
             })

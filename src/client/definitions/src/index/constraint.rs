@@ -26,3 +26,11 @@ pub fn recovery_marker_key((id, version): IndexVersionId) -> Bytes {
     key.put_slice(b"recovered");
     key.freeze()
 }
+
+/// Returns a key without a row, next to the checkpoint of an index version. The restore of a prefix takes it offline
+/// together with the keys that the version covers. So the version's first shard knows that it must refuse queries.
+pub fn offline_marker_key((id, version): IndexVersionId) -> Bytes {
+    let mut key = index_prefix(id, version, keyspace::INDEX_CHECKPOINT);
+    key.put_u8(0);
+    key.freeze()
+}

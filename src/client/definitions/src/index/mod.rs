@@ -22,7 +22,7 @@ mod tests;
 
 pub use aggregate::Aggregate;
 pub use catalogue::{CatalogueEntry, SpecVersion};
-pub use constraint::{recovery_marker_key, unique_constraint};
+pub use constraint::{offline_marker_key, recovery_marker_key, unique_constraint};
 pub use datum::{Datum, describe_number, string_prefix_range, type_range};
 pub use definition::{
     IndexDefinition, IndexKind, IndexVersionId, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,

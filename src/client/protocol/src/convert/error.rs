@@ -107,6 +107,7 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
         Refusal::TooManyConstraints => {
             Error::unavailable("too many unique indexes were built recently: retry later")
         }
+        Refusal::Offline => Error::offline(),
         Refusal::CannotAbsorb(reason) => {
             let why = match reason {
                 MergeRefusalReason::NotAdjacent => {
@@ -170,6 +171,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         retry_after_ms: error.retry_after_ms,
         oldest_ts: error.oldest.unwrap_or_default().0,
         other_cluster: error.has_cause(ErrorCause::OtherCluster),
+        restore_unfinished: error.has_cause(ErrorCause::RestoreUnfinished),
     }
 }
 
@@ -239,10 +241,17 @@ pub fn error_from_proto(error: v1::Error) -> Error {
         ));
     };
 
+    let cause = if error.other_cluster {
+        Some(ErrorCause::OtherCluster)
+    } else {
+        error
+            .restore_unfinished
+            .then_some(ErrorCause::RestoreUnfinished)
+    };
     Error {
         kind,
         message: error.message,
-        cause: error.other_cluster.then_some(ErrorCause::OtherCluster),
+        cause,
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
         duplicate: error
             .conflict
@@ -382,6 +391,10 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
             ),
             conflict(ConflictReason::Changed, None, Some(*at), true),
         ),
+        AbortReason::Offline => Error {
+            conflict: Some(Box::new(conflict(ConflictReason::Other, None, None, true))),
+            ..Error::offline()
+        },
         AbortReason::RolledBack => Error::conflict(
             "the transaction took too long and was rolled back: nothing was written; retry with a new \
              transaction",

@@ -470,6 +470,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
             deletions,
             conditions,
             can_lock: commit.can_lock,
+            includes_offline: false,
         },
         sagas,
     })

@@ -10,7 +10,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{ClusterVersion, KeyRange, RequestId, Result, Timestamp, limits};
+use kvorum_types::{ClusterVersion, KeyRange, RangeAccess, RequestId, Result, Timestamp, limits};
 
 impl Connection {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
@@ -45,6 +45,23 @@ impl Connection {
                 .await?,
             Reply::Backup
         )
+    }
+
+    /// Reads the first changes of a range of system records after `after`, up to `up_to`. The reply has the timestamp
+    /// through which it is complete.
+    pub async fn changes_for_backup(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        up_to: Timestamp,
+    ) -> Result<v1::BackupReply> {
+        let changes = What::Changes(v1::BackupChanges {
+            range: Some(convert::range_to_proto(range.clone())),
+            after_ts: after.0,
+            up_to_ts: up_to.0,
+        });
+        let reply = self.backup_request(SendMode::LeaderRead, Destination::System, changes);
+        expect_reply!(reply.await?, Reply::Backup)
     }
 
     /// Divides the keys that a range has in its first shard into parts of similar size.
@@ -98,6 +115,36 @@ impl Connection {
             .backup_request(mode, Destination::Internal(&first.key), write)
             .await?;
         expect_reply!(reply, Reply::Commit).map(drop)
+    }
+
+    /// Sets the access of clients to a range in all its shards. `record` is the key of the restore's record, and `epoch`
+    /// the commit timestamp with which the caller has last written it. Unless the range goes online, waits until the
+    /// transactions that had locked keys in it have ended.
+    ///
+    /// Fails with `TooOld` if a shard has applied a request with a later epoch, or may have forgotten one.
+    pub async fn set_range_access(
+        &self,
+        record: &Bytes,
+        mut range: KeyRange,
+        access: RangeAccess,
+        epoch: Timestamp,
+    ) -> Result<()> {
+        while !range.is_empty() {
+            let request = What::SetAccess(v1::RestoreAccess {
+                record: record.clone(),
+                range: Some(convert::range_to_proto(range.clone())),
+                may_read: access != RangeAccess::Offline,
+                may_write: access == RangeAccess::Online,
+                epoch_ts: epoch.0,
+            });
+            let destination = Destination::Internal(&range.start);
+            let reply = self.backup_request(SendMode::Idempotent, destination, request);
+            match expect_reply!(reply.await?, Reply::Backup)?.next {
+                Some(next) => range.start = next,
+                None => break,
+            }
+        }
+        Ok(())
     }
 
     /// Stores a new *mark* in the cluster, and returns it. A mark is a random number. If the cluster still has it later,

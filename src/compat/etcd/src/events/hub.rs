@@ -275,7 +275,13 @@ impl WatchHub {
         let options = SubscribeOptions::ranges(ranges)
             .since(Since::Timestamp(timestamp(after)))
             .before_images();
-        client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS, Oversized::Omit)
+        // A feed serves all keys of a shard, so a restore must not stop it. A watcher is cancelled before it receives a
+        // restored key.
+        client.including_offline().subscribe_bounded(
+            options,
+            kvorum_types::limits::MAX_TXN_KEYS,
+            Oversized::Omit,
+        )
     }
 
     /// Returns the first events of a revision in a range of stored keys, and the rest of the range. The caller must keep the
@@ -292,6 +298,7 @@ impl WatchHub {
             .node
             .client()
             .await?
+            .including_offline()
             .changes_at(range, timestamp(revision), before_images)
             .await?;
         Ok((self.convert(changes).await?, rest, permit))

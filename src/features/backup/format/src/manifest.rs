@@ -27,15 +27,22 @@ kvorum_types::named_enum! {
 impl BackupKind {
     /// Returns the ranges that a backup reads at its timestamp, in key order.
     pub fn sections(self) -> Vec<(Section, KeyRange)> {
-        let mut ranges: Vec<_> = keyspace::backed_up_records()
-            .map(|range| (Section::System, range))
-            .into();
+        let system = system_ranges().into_iter();
+        let mut ranges: Vec<_> = system.map(|range| (Section::System, range)).collect();
         if self == Self::Full {
             ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
         }
         ranges.push((Section::Sagas, keyspace::saga_range()));
         ranges
     }
+}
+
+/// Returns the ranges of the section [`Section::System`], in key order.
+pub fn system_ranges() -> Vec<KeyRange> {
+    let mut ranges = Vec::from(keyspace::backed_up_records());
+    ranges.push(KeyRange::prefix(keyspace::RESTORE_PROGRESS));
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    ranges
 }
 
 /// Returns the id of a backup, such as `0000000000012345-full`. It is also the name of the backup's directory.
@@ -55,13 +62,15 @@ pub fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Section {
-    /// Users, roles, and the definitions of indexes and sagas.
+    /// Users, roles, leases, the definitions of indexes and sagas, and the records of unfinished restores.
     System,
     /// User keys at the backup's timestamp.
     Keys,
     /// Changes of user keys, in commit order.
     Changes,
     Sagas,
+    /// Changes of the rows of [`System`](Self::System). Those of each row are in commit order.
+    SystemChanges,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -311,6 +320,19 @@ impl Manifest {
             .iter()
             .filter(|file| matches!(file.section, Section::Keys | Section::Changes));
         files.fold(0, |sum, file| sum.saturating_add(file.rows))
+    }
+
+    /// Whether the backup has the changes of system records, if it is incremental, and the records of unfinished
+    /// restores. Backups of version 1 have neither.
+    pub fn has_system_history(&self) -> bool {
+        self.cluster_version > ClusterVersion::FIRST
+    }
+
+    /// Returns the files of a section, in the order of their rows.
+    pub fn files_of(&self, section: Section) -> impl DoubleEndedIterator<Item = &DataFile> {
+        self.files
+            .iter()
+            .filter(move |file| file.section == section)
     }
 
     /// Whether keys can be restored to `ts` with this backup as the last one.

@@ -4,10 +4,9 @@ use prost::Message;
 
 use crate::progress::ReportProgress;
 use crate::restore_record::{RestoreProgress, RestoreWriter, unfinished_restores};
-use crate::target::{key_range, next_rows, plain_row};
+use crate::target::{next_rows, plain_row, target_ranges};
 use kvorum_client::Client;
 use kvorum_protocol::convert::printable;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyPrefix, Result};
 
 /// Returns the id of the backup whose restore with this prefix is unfinished.
@@ -43,12 +42,12 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
 }
 
 /// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
-/// workflows, indexes and leases. This includes what clients have written since the restore began. A restore that
-/// was still verifying its files has written nothing, so nothing is deleted, and the result is `false`.
+/// workflows, indexes and leases. Then brings the target online. A restore that was still verifying its files has
+/// written nothing, so nothing is deleted, and the result is `false`.
 ///
 /// # Errors
 ///
-/// - `Invalid` if there is no such restore. Nothing was deleted.
+/// - `Invalid` if there is no such restore, or if it was complete, and is now ended. Nothing was deleted.
 /// - `Unavailable` or `Undetermined` if the cluster fails. The call can then be repeated.
 pub async fn abandon_restore(
     client: &Client,
@@ -56,25 +55,23 @@ pub async fn abandon_restore(
     progress: ReportProgress<'_>,
 ) -> Result<bool> {
     let mut writer = RestoreWriter::open(client, prefix).await?;
-    let state = RestoreProgress {
-        is_abandoned: true,
-        ..find(&writer).await?
-    };
+    let mut state = find(&writer).await?;
+    if state.is_complete {
+        writer.release(&state).await?;
+        return Err(Error::invalid(
+            "the restore had already written all its data, which clients may have changed since. It is now finished. \
+             Nothing was deleted",
+        ));
+    }
+    state.is_abandoned = true;
     if state.is_target_untouched {
-        writer.finish(None).await?;
+        writer.release(&state).await?;
         return Ok(false);
     }
 
-    // Take over the record. If the restore is still running, its next write fails.
-    writer.store(&state).await?;
-    let mut ranges = vec![key_range(state.options.prefix.as_ref())];
+    // This takes over the record. If the restore is still running, its next write fails.
+    writer.take_offline(&state).await?;
     if prefix.is_none() {
-        ranges.extend([
-            keyspace::saga_range(),
-            keyspace::saga_queues(),
-            keyspace::saga_records(),
-            keyspace::lease_records(),
-        ]);
         for index in client.connection().indexes().await? {
             // Unlike the writer's transactions, `drop_index` doesn't check the record. So store the record again
             // first, which fails if another command has taken over.
@@ -85,7 +82,7 @@ pub async fn abandon_restore(
 
     // `next_rows` removes the keys that it has read from `range`. A row without a value is a deletion.
     let mut done_bytes = 0;
-    for mut range in ranges {
+    for mut range in target_ranges(prefix) {
         while !range.is_empty() {
             let rows = next_rows(client, &mut range).await?;
             done_bytes += rows.iter().map(|row| row.encoded_len() as u64).sum::<u64>();
@@ -98,5 +95,6 @@ pub async fn abandon_restore(
         }
     }
     writer.discard_history(&state).await?;
-    writer.finish(None).await.map(|()| true)
+    state.is_target_untouched = true;
+    writer.release(&state).await.map(|()| true)
 }

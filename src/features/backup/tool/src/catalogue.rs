@@ -1,4 +1,4 @@
-//! The backups in a location: listing them, choosing those for a restore, and deleting old ones.
+//! The backups in a location: listing them, and choosing those for a restore.
 
 use std::collections::BTreeSet;
 
@@ -62,19 +62,19 @@ pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
 }
 
 /// A backup whose manifest file only says "discarded". This marker keeps stalled commands from finishing the backup.
-struct DiscardedBackup {
-    id: String,
-    ts: Timestamp,
+pub(crate) struct DiscardedBackup {
+    pub id: String,
+    pub ts: Timestamp,
 }
 
 /// The backups in a location, oldest first.
 #[derive(Default)]
-struct Catalogue {
-    entries: Vec<BackupEntry>,
-    discarded: Vec<DiscardedBackup>,
+pub(crate) struct Catalogue {
+    pub entries: Vec<BackupEntry>,
+    pub discarded: Vec<DiscardedBackup>,
 }
 
-async fn read_catalogue(location: &BackupLocation) -> Result<Catalogue> {
+pub(crate) async fn read_catalogue(location: &BackupLocation) -> Result<Catalogue> {
     let mut backups = Vec::new();
     for id in location.directories().await? {
         if let Some((ts, kind)) = parse_id(&id) {
@@ -243,79 +243,12 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
     })
 }
 
-/// Returns the position of the last full backup from which `oldest` can be restored.
-fn oldest_base(entries: &[BackupEntry], oldest: Timestamp) -> Option<usize> {
-    entries.iter().rposition(|entry| {
-        entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok()
-    })
-}
-
-/// Returns the backups that no restore to `oldest` or later needs, newest first.
-fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
-    // Keep the base and all later backups. If there is no base, keep everything.
-    let (older, kept) = entries.split_at(oldest_base(entries, oldest).unwrap_or(0));
-
-    let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
-    // A kept backup may depend on one before the base, so add the predecessor of each needed backup. Going from newest
-    // to oldest follows whole chains in one pass. A backup that is still being created needs its predecessors too.
-    for entry in entries.iter().rev() {
-        if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) =
-            &entry.state
-            && needed.contains(&entry.id)
-        {
-            needed.extend(&manifest.previous);
-        }
-    }
-    // Keep unreadable backups: they may just be encrypted with a different key.
-    let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
-    older
-        .iter()
-        .rev()
-        .filter(|entry| is_readable(entry) && !needed.contains(&entry.id))
-        .collect()
-}
-
-/// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. Returns their ids. With
-/// `dry_run`, only returns the ids.
-///
-/// # Errors
-///
-/// As for [`list`].
-pub async fn prune(
-    location: &BackupLocation,
-    oldest: Timestamp,
-    dry_run: bool,
-) -> Result<Vec<String>> {
-    let Catalogue { entries, discarded } = read_catalogue(location).await?;
-    let ids: Vec<String> = obsolete(&entries, oldest)
-        .into_iter()
-        .map(|entry| entry.id.clone())
-        .collect();
-    if dry_run {
-        return Ok(ids);
-    }
-
-    for id in &ids {
-        location.delete_backup(id).await?;
-    }
-
-    // The markers of newer discarded backups stay, because stalled commands may still try to finish them.
-    if let Some(base) = oldest_base(&entries, oldest) {
-        for backup in discarded {
-            if backup.ts <= entries[base].ts {
-                location.delete_backup(&backup.id).await?;
-            }
-        }
-    }
-    Ok(ids)
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Creates entries from timestamps, each with the position of the backup that it continues.
-    fn entries(backups: &[(u64, Option<usize>)]) -> Vec<BackupEntry> {
+    pub fn entries(backups: &[(u64, Option<usize>)]) -> Vec<BackupEntry> {
         let mut entries: Vec<BackupEntry> = Vec::new();
         for (ts, previous) in backups {
             let previous = previous.map(|at| entries[at].id.clone());
@@ -343,7 +276,7 @@ mod tests {
         entries
     }
 
-    fn two_chains() -> Vec<BackupEntry> {
+    pub fn two_chains() -> Vec<BackupEntry> {
         entries(&[
             (10, None),
             (20, Some(0)),
@@ -413,26 +346,5 @@ mod tests {
                 .message
                 .contains("20-incremental is missing")
         );
-    }
-
-    #[test]
-    fn pruning_keeps_everything_that_recent_restores_need() {
-        let deleted = |entries: &[BackupEntry], oldest| -> Vec<u64> {
-            obsolete(entries, Timestamp(oldest))
-                .iter()
-                .map(|entry| entry.ts.0)
-                .collect()
-        };
-        let mut all = two_chains();
-        assert!(deleted(&all, 39).is_empty());
-        assert_eq!(deleted(&all, 40), [30, 20, 10]);
-        assert_eq!(deleted(&all, 999), [30, 20, 10]);
-        all[3].state = BackupState::Incomplete(None);
-        assert!(deleted(&all, 999).is_empty());
-        // An incremental backup was created while a full one was still running.
-        let mut all = entries(&[(5, None), (10, None), (40, None), (50, Some(1))]);
-        assert_eq!(deleted(&all, 999), [5]);
-        all[3].state = BackupState::Incomplete(all[3].manifest().ok().cloned());
-        assert_eq!(deleted(&all, 999), [5]);
     }
 }

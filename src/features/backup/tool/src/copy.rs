@@ -1,9 +1,10 @@
 //! Copies the rows of a backup to data files, and stores where to continue after an interruption.
 //!
-//! A backup has up to two phases:
+//! A backup has up to three phases:
 //!
 //! 1. An incremental backup first copies the *changes* of user keys since the previous backup, as a single stream.
 //! 2. Every backup copies a *snapshot* at its timestamp: system records and sagas, and in a full backup all user keys.
+//! 3. An incremental backup copies the changes of system records. They are few, so an interruption repeats this phase.
 //!
 //! The snapshot is divided into parts, and several workers each copy one part at a time:
 //!
@@ -24,22 +25,24 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures::future::join_all;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::DEFAULT_PARALLELISM;
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use kvorum_backup_format::manifest::{
-    DataFile, DataFileBuilder, Manifest, ResumePoint, Section, SnapshotPart,
+    DataFile, DataFileBuilder, Manifest, ResumePoint, Section, SnapshotPart, system_ranges,
 };
 use kvorum_client::{ChangeEvent, Since, SubscribeOptions};
 use kvorum_protocol::v1::BackupRow;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Change, Error, Result, Timestamp};
+use kvorum_types::{Change, Error, KeyRange, Result, Timestamp};
 
 /// The backup fails if no change and no progress arrives for this time.
 const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
+const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 /// In a small backup, files are so small that each worker writes at least this many.
 const MIN_FILES_PER_WORKER: usize = 16;
 const MIN_FILE_BYTES: usize = 256 * 1024;
@@ -149,6 +152,8 @@ impl RowCopier<'_> {
             state.parts().iter().all(|part| part.rest.is_empty()),
             "a complete backup has all parts"
         );
+        self.copy_system_changes(&mut state).await?;
+
         // The sort is stable, so the changes stay in commit order.
         manifest.files.sort_by_key(|file| file.part);
         manifest.resume = None;
@@ -230,8 +235,9 @@ impl RowCopier<'_> {
             ));
         };
         let until = state.manifest.ts;
-        let mut stream =
-            client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        // A later backup builds on this one, and needs the changes of a restore that is unfinished now.
+        let options = SubscribeOptions::all().since(Since::Timestamp(after));
+        let mut stream = client.including_offline().subscribe(options)?;
         stream.request_progress(until);
         let mut rows = DataFileBuilder::new(BytesMut::new());
         loop {
@@ -259,6 +265,65 @@ impl RowCopier<'_> {
         }
         if !rows.is_empty() {
             self.write_changes(state, rows, until).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the changes of system records since the previous backup, one range after another.
+    async fn copy_system_changes(&self, state: &mut CopyState<'_>) -> Result<()> {
+        let (BackupSource::Cluster(client), Some(previous)) =
+            (self.source, state.manifest.previous_ts())
+        else {
+            return Ok(());
+        };
+        if !state.manifest.has_system_history() {
+            return Ok(());
+        }
+
+        let until = state.manifest.ts;
+        let mut rows = DataFileBuilder::new(BytesMut::new());
+        let mut unread: Vec<_> = system_ranges()
+            .into_iter()
+            .map(|range| (range, previous))
+            .collect();
+        let mut advanced_at = Instant::now();
+        while let Some((mut range, after)) = unread.pop() {
+            let page = client
+                .connection()
+                .changes_for_backup(&range, after, until)
+                .await?;
+            if let Some(next) = page.next {
+                let end = range.end.replace(next.clone());
+                unread.push((KeyRange::new(next, end), after));
+            }
+            let through = Timestamp(page.through_ts);
+            if through < until {
+                unread.push((range, through));
+            }
+
+            // A page ends before the locks of a running transaction.
+            if through > after {
+                advanced_at = Instant::now();
+            } else if advanced_at.elapsed() < CHANGES_TIMEOUT {
+                tokio::time::sleep(LOCKED_PAUSE).await;
+            } else {
+                return Err(Error::unavailable(
+                    "a transaction keeps system records locked: retry later",
+                ));
+            }
+
+            rows.extend(page.rows);
+            let is_last = unread.is_empty() && !rows.is_empty();
+            if is_last || rows.size_bytes() >= self.max_file_bytes {
+                let id = state.manifest.id();
+                let (file, buffer) = self
+                    .location
+                    .write_rows(&id, Section::SystemChanges, rows)
+                    .await?;
+                state.manifest.files.push(file);
+                state.renew_protection().await?;
+                rows = DataFileBuilder::new(buffer);
+            }
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 //! A *command* is one run of `kvorum import`. It uses an `ImportTarget` like this:
 //!
 //! ```text
-//! begin                                    creates the record, or takes it over from an earlier command
+//! begin                                    creates the record or takes it over, and takes the prefix offline
 //! for each page of etcd's keys: replace    writes only the differences
 //! for each batch of etcd's changes: apply
-//! finish                                   deletes the record
+//! finish                                   brings the prefix online, and deletes the record
 //! ```
 //!
 //! Each write requires that the record is unchanged, so an earlier command can't write after a takeover. An imported
@@ -53,22 +53,48 @@ impl<'a> ImportTarget<'a> {
             ..Default::default()
         };
         let state = RestoreProgress::new(client, source, IMPORT.into(), options);
-        // Take this timestamp before the checks. Creating the record fails if another command has written it since
-        // then, because that command may have filled the prefix, and deleted the record again.
-        let checked_ts = client.timestamp().await?;
         let mut target = Self {
             writer: RestoreWriter::open(client, Some(&prefix)).await?,
             state,
             prefix,
         };
+        target.end_earlier_command().await?;
         target.check(revision, replaces).await?;
         target.advance_time_past(revision).await?;
-        // Take over the record of an unfinished import, or create the record.
-        match target.writer.progress()? {
-            Some(_) => target.claim().await?,
-            None => target.writer.begin(&target.state, checked_ts).await?,
+
+        // Going offline creates the record, or takes over that of an unfinished import.
+        let is_new = target.writer.progress()?.is_none();
+        target.state.is_target_untouched = is_new;
+        target.writer.take_offline(&target.state).await?;
+
+        // A client or another command may have filled the prefix before it went offline.
+        if is_new {
+            if let Err(error) = target.check(revision, replaces).await {
+                target.writer.release(&target.state).await?;
+                return Err(error);
+            }
+            target.state.is_target_untouched = false;
+            target.claim().await?;
         }
         Ok(target)
+    }
+
+    /// Ends an earlier restore or import of the prefix that is complete, or has written nothing.
+    async fn end_earlier_command(&mut self) -> Result<()> {
+        let Some(earlier) = self.writer.progress()? else {
+            return Ok(());
+        };
+        if earlier.is_complete {
+            self.writer.release(&earlier).await?;
+            return Err(Error::invalid(
+                "an interrupted command had already written all keys with this prefix, and is now finished. Nothing \
+                 was written: clients can use these keys",
+            ));
+        }
+        if earlier.is_target_untouched {
+            self.writer.release(&earlier).await?;
+        }
+        Ok(())
     }
 
     /// Checks that the import may write to the prefix, as described for `begin`.
@@ -81,7 +107,8 @@ impl<'a> ImportTarget<'a> {
         }
 
         // The prefix has keys. They must come from an unfinished import of the same source.
-        let stored = self.writer.progress()?.ok_or_else(|| {
+        let stored = self.writer.progress()?;
+        let stored = stored.filter(|stored| !stored.is_target_untouched).ok_or_else(|| {
             Error::invalid(
                 "the cluster already has keys with this prefix. Nothing was written: choose another --prefix, or add \
                  --replace to delete or overwrite them",
@@ -165,14 +192,14 @@ impl<'a> ImportTarget<'a> {
             .await
     }
 
-    /// Ends the import, and deletes its record.
+    /// Ends the import, and lets clients use its keys.
     ///
     /// A snapshot from the time of the import would contain only some of the keys. So the cluster's history is discarded
     /// too, unless the cluster has keys outside the prefix, whose readers may need it.
     pub async fn finish(&mut self) -> Result<()> {
         self.state.discards_history = !has_keys_outside(self.writer.client, &self.prefix).await?;
         self.writer.discard_history(&self.state).await?;
-        self.writer.finish(None).await
+        self.writer.complete(&self.state, None).await
     }
 
     fn stored_key(&self, key: &[u8]) -> Bytes {

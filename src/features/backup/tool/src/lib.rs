@@ -11,8 +11,8 @@
 //! ```
 //!
 //! A full backup contains all keys at its timestamp. An incremental backup contains all changes of keys since the
-//! previous backup, each with its commit timestamp. So keys can be restored to any timestamp in between. Both kinds
-//! also contain all sagas, definitions, users and roles at their timestamp, because these have no changelog.
+//! previous backup, each with its commit timestamp, and those of definitions, leases, users and roles. So these can be
+//! restored to any timestamp in between. Sagas have no changelog, so both kinds contain all sagas at their timestamp.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // This crate doesn't run in a node.
 
@@ -27,6 +27,7 @@ mod catalogue;
 
 mod copy;
 mod create;
+mod prune;
 mod schedule;
 mod verify;
 
@@ -37,13 +38,14 @@ mod import;
 mod restore;
 
 pub use abandon::{abandon_restore, unfinished_restore};
-pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list, prune};
+pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list};
 pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;
 pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, unseal};
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
+pub use prune::prune;
 pub use restore::{RestoreReport, restore};
 pub use restore_record::RestoreOptions;
 pub use schedule::{ScheduleOptions, create_scheduled};

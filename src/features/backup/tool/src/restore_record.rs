@@ -6,11 +6,18 @@
 //!
 //! ```text
 //! command A             command B          the record
-//! open, begin                              (A, progress)
+//! open, store                              (A, progress)
 //! write, store, ...                        (A, more progress)
 //! stalls                open, store        (B, the same progress)
 //! write: `Conflict`     write, store, ...  (B, more progress)
-//!                       finish             deleted
+//!                       complete           deleted
+//! ```
+//!
+//! The target is offline only while the record exists, so that another command can always bring it online. And the
+//! record says that no more rows will be written before the target goes online:
+//!
+//! ```text
+//! take_offline -> write, store, ... -> complete: mark the record, go online, delete the record
 //! ```
 
 use bytes::Bytes;
@@ -18,12 +25,14 @@ use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::target::{key_range, next_rows, plain_row, read_value, write_if};
+use crate::target::{
+    index_markers, key_range, next_rows, plain_row, read_value, taken_over, target_ranges, write_if,
+};
 use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, KeyPrefix, KeyRange, Result, Timestamp};
+use kvorum_types::codec::{self, Replaces, keyspace};
+use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, RangeAccess, Result, Timestamp};
 
 /// An import from etcd uses the same record as a restore. [`RestoreProgress::backup`] then has this value, and
 /// [`RestoreProgress::cluster_id`] describes the source of the import.
@@ -31,6 +40,7 @@ pub(crate) const IMPORT: &str = "etcd-import";
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCHES_AT_A_TIME: usize = 4;
+const EPOCH_RETRIES: usize = 5;
 /// A read at this timestamp returns the latest value.
 const LATEST: Timestamp = Timestamp::ZERO;
 
@@ -47,6 +57,10 @@ pub struct RestoreOptions {
     /// is not stored, so it may differ when an interrupted restore is continued.
     #[serde(skip)]
     pub allow_missing_leases: bool,
+    /// Restores even if an import or the restore of a prefix was unfinished at the restored timestamp, and leaves out its
+    /// keys. This option is not stored either.
+    #[serde(skip)]
+    pub allow_unfinished: bool,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -60,7 +74,7 @@ pub(crate) struct RestoreProgress {
     pub ranges: usize,
     pub files_verified: usize,
     pub files_done: usize,
-    /// Whether nothing but this record has been written, so that all rows in the target are those of other clients.
+    /// Whether the target has no rows of this restore, so that all its rows are those of other clients.
     pub is_target_untouched: bool,
     /// The id of the cluster into which the restore writes, as it was when the restore began.
     pub target_id: String,
@@ -70,16 +84,42 @@ pub(crate) struct RestoreProgress {
     pub discards_history: bool,
     /// Whether some of the restored rows may have been deleted again.
     pub is_abandoned: bool,
-    /// Whether the files that are done show that the restored timestamp may be in the middle of an import.
+    /// Whether the verified files of version 1 show that the restored timestamp may be in the middle of an import.
     pub may_end_within_import: bool,
+    /// Whether all rows have been written. The target may then be online, and have the writes of clients.
+    #[serde(skip)]
+    pub is_complete: bool,
 }
 
 /// The stored record: the random id of the command that has written it, and the progress. Because of the id, a command
 /// that takes over changes the record even if it stores the same progress.
 #[derive(Serialize, Deserialize)]
-struct ProgressRow(u128, RestoreProgress);
+struct ProgressRow {
+    command_id: u128,
+    progress: RestoreProgress,
+    is_complete: bool,
+}
 
-kvorum_types::stored!(ProgressRow);
+#[derive(Serialize, Deserialize)]
+struct ProgressRowV1(u128, RestoreProgress);
+
+kvorum_types::stored!(ProgressRow from ProgressRowV1, ProgressRowV1);
+
+impl From<ProgressRowV1> for ProgressRow {
+    fn from(ProgressRowV1(command_id, progress): ProgressRowV1) -> Self {
+        Self {
+            command_id,
+            progress,
+            is_complete: false,
+        }
+    }
+}
+
+impl Replaces<ProgressRowV1> for ProgressRow {
+    fn to_previous(&self) -> Option<ProgressRowV1> {
+        (!self.is_complete).then(|| ProgressRowV1(self.command_id, self.progress.clone()))
+    }
+}
 
 impl RestoreProgress {
     pub fn new(
@@ -97,8 +137,12 @@ impl RestoreProgress {
         }
     }
 
-    fn decode(value: &[u8]) -> Result<Self> {
-        codec::decode(value, "the progress of a restore").map(|ProgressRow(_, progress)| progress)
+    pub fn decode(value: &[u8]) -> Result<Self> {
+        let row: ProgressRow = codec::decode(value, "the progress of a restore")?;
+        Ok(Self {
+            is_complete: row.is_complete,
+            ..row.progress
+        })
     }
 }
 
@@ -178,23 +222,6 @@ impl<'a> RestoreWriter<'a> {
             .transpose()
     }
 
-    /// Creates the record of a new restore. `checked_ts` is a timestamp from before the caller checked that the target
-    /// is empty. Fails with `Conflict` if the record has been written since then.
-    ///
-    /// The other writes only compare the record's value. That is not enough here: another restore may have created the
-    /// record, filled the target and deleted the record again, so that the record is absent as before.
-    pub async fn begin(&mut self, progress: &RestoreProgress, checked_ts: Timestamp) -> Result<()> {
-        self.record = self.record_of(progress);
-        self.client
-            .connection()
-            .write_for_restore(
-                std::slice::from_ref(&self.record),
-                checked_ts,
-                Some(&self.record.key),
-            )
-            .await
-    }
-
     /// Stores the progress. From then on, the writes of earlier commands fail.
     pub async fn store(&mut self, progress: &RestoreProgress) -> Result<()> {
         let record = self.record_of(progress);
@@ -204,10 +231,68 @@ impl<'a> RestoreWriter<'a> {
     }
 
     fn record_of(&self, progress: &RestoreProgress) -> BackupRow {
-        plain_row(
-            self.record.key.clone(),
-            Some(codec::encode(&ProgressRow(self.command_id, progress.clone())).into()),
-        )
+        let row = ProgressRow {
+            command_id: self.command_id,
+            progress: progress.clone(),
+            is_complete: progress.is_complete,
+        };
+        plain_row(self.record.key.clone(), Some(codec::encode(&row).into()))
+    }
+
+    /// Creates the record or takes it over. Then takes the target offline, and waits until no transaction of a client can
+    /// write it any more. Only then can the caller be sure that the target is empty.
+    pub async fn take_offline(&mut self, progress: &RestoreProgress) -> Result<()> {
+        let prefix = progress.options.prefix.as_ref();
+        self.set_access(progress, &target_ranges(prefix), RangeAccess::Offline)
+            .await?;
+
+        // No version of an index can be built from now on, so this finds all that can answer queries.
+        let Some(prefix) = prefix else { return Ok(()) };
+        let markers = index_markers(self.client, prefix).await?;
+        self.set_access(progress, &markers, RangeAccess::Offline)
+            .await
+    }
+
+    /// Lets clients read the user keys, but not write them.
+    pub async fn allow_reads(&mut self, progress: &RestoreProgress) -> Result<()> {
+        let keys = [key_range(progress.options.prefix.as_ref())];
+        self.set_access(progress, &keys, RangeAccess::ReadOnly)
+            .await
+    }
+
+    async fn set_access(
+        &mut self,
+        progress: &RestoreProgress,
+        ranges: &[KeyRange],
+        access: RangeAccess,
+    ) -> Result<()> {
+        let mut epoch = self.new_epoch(progress).await?;
+        for range in ranges {
+            let connection = self.client.connection();
+            let mut retries = 0;
+            while let Err(error) = connection
+                .set_range_access(&self.record.key, range.clone(), access, epoch)
+                .await
+            {
+                // Another restore has ended in these keys, or another command has taken over, and then `new_epoch` fails.
+                if error.kind != ErrorKind::TooOld || retries == EPOCH_RETRIES {
+                    return Err(error);
+                }
+                retries += 1;
+                epoch = self.new_epoch(progress).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the progress, and returns the commit timestamp. It is below those of all later commands.
+    async fn new_epoch(&mut self, progress: &RestoreProgress) -> Result<Timestamp> {
+        self.store(progress).await?;
+        let mut key = KeyRange::single(self.record.key.clone());
+        match next_rows(self.client, &mut key).await?.pop() {
+            Some(stored) if stored.value == self.record.value => Ok(Timestamp(stored.original_ts)),
+            _ => Err(taken_over()),
+        }
     }
 
     /// Discards the cluster's history if [`RestoreProgress::discards_history`] is set.
@@ -236,13 +321,43 @@ impl<'a> RestoreWriter<'a> {
             .await
     }
 
-    /// Deletes the record. The users are added in the same transaction, so an abandoned restore leaves none behind.
-    pub async fn finish(&self, users: Option<BackupRow>) -> Result<()> {
-        let rows: Vec<_> = users
-            .into_iter()
-            .chain([plain_row(self.record.key.clone(), None)])
-            .collect();
-        write_if(self.client, &rows, &self.record).await
+    /// Ends a restore that has written all its rows. The users are added in the transaction that marks it as complete, so
+    /// an abandoned restore leaves none behind.
+    pub async fn complete(
+        &mut self,
+        progress: &RestoreProgress,
+        users: Option<BackupRow>,
+    ) -> Result<()> {
+        let progress = RestoreProgress {
+            is_complete: true,
+            ..progress.clone()
+        };
+        let record = self.record_of(&progress);
+        let rows: Vec<_> = users.into_iter().chain([record.clone()]).collect();
+        write_if(self.client, &rows, &self.record).await?;
+        self.record = record;
+        self.release(&progress).await
+    }
+
+    /// Brings the target online, and deletes the record. The restore must be complete, or have no rows in the target.
+    pub async fn release(&mut self, progress: &RestoreProgress) -> Result<()> {
+        assert!(
+            progress.is_complete || progress.is_target_untouched,
+            "incomplete keys stay offline"
+        );
+        let prefix = progress.options.prefix.as_ref();
+        let mut ranges = target_ranges(prefix);
+        if prefix.is_some() {
+            // The markers come first, so that no index refuses a query after it has processed the restored keys.
+            ranges.insert(0, keyspace::index_range());
+        }
+        self.set_access(progress, &ranges, RangeAccess::Online)
+            .await?;
+
+        let deletion = plain_row(self.record.key.clone(), None);
+        write_if(self.client, std::slice::from_ref(&deletion), &self.record).await?;
+        self.record = deletion;
+        Ok(())
     }
 }
 

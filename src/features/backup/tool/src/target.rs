@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use kvorum_client::Client;
+use kvorum_definitions::index::{CatalogueEntry, offline_marker_key};
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::codec::keyspace;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
 
 /// How many times a transaction is retried after a conflict.
@@ -33,6 +34,41 @@ pub(crate) fn last_of_each_key(
 /// Returns the range of internal keys for the user keys with `prefix`, or for all user keys if it is `None`.
 pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
     keyspace::user_range(&prefix.map_or_else(KeyRange::all, KeyPrefix::range))
+}
+
+/// Returns the ranges that a restore with this prefix fills. Users and indexes are added to the existing ones instead.
+pub(crate) fn target_ranges(prefix: Option<&KeyPrefix>) -> Vec<KeyRange> {
+    let mut ranges = vec![key_range(prefix)];
+    if prefix.is_none() {
+        let is_added = |range: &KeyRange| {
+            range.contains(keyspace::ACCESS_RULES) || *range == keyspace::index_records()
+        };
+        ranges.push(keyspace::saga_range());
+        ranges.extend(
+            keyspace::backed_up_records()
+                .into_iter()
+                .filter(|range| !is_added(range)),
+        );
+    }
+    ranges
+}
+
+/// Returns the offline markers of the index versions that cover keys with `prefix`.
+pub(crate) async fn index_markers(client: &Client, prefix: &KeyPrefix) -> Result<Vec<KeyRange>> {
+    let mut markers = Vec::new();
+    let mut records = keyspace::index_records();
+    while !records.is_empty() {
+        for row in next_rows(client, &mut records).await? {
+            let index: CatalogueEntry = codec::decode(&row.value.unwrap_or_default(), "an index")?;
+            for version in index.active.iter().chain(&index.building) {
+                if version.spec.keys().intersect(&prefix.range()).is_some() {
+                    let marker = offline_marker_key((index.id, version.number));
+                    markers.push(KeyRange::single(marker));
+                }
+            }
+        }
+    }
+    Ok(markers)
 }
 
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
@@ -91,11 +127,7 @@ pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &Backup
     loop {
         let start_ts = client.timestamp().await?;
         if read_value(client, &guard.key, start_ts).await? != guard.value {
-            return Err(Error::new(
-                ErrorKind::Conflict,
-                "another command has continued or abandoned this restore, so this one has stopped: `kvorum status` \
-                 shows whether the restore is still unfinished",
-            ));
+            return Err(taken_over());
         }
         match client
             .connection()
@@ -111,4 +143,12 @@ pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &Backup
             written => return written,
         }
     }
+}
+
+pub(crate) fn taken_over() -> Error {
+    Error::new(
+        ErrorKind::Conflict,
+        "another command has continued or abandoned this restore, so this one has stopped: `kvorum status` shows \
+         whether the restore is still unfinished",
+    )
 }

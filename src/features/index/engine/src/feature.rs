@@ -20,7 +20,7 @@ use crate::store::IndexStore;
 use crate::unique::{self, UniqueCheck};
 use crate::wire;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
-use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key};
+use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key, offline_marker_key};
 use kvorum_member::access::RequestAuthorizer;
 use kvorum_member::txn_driver::WriteCheck;
 use kvorum_member::{CommitBuilder, Feature, FeatureContext, unknown_request};
@@ -217,12 +217,20 @@ impl IndexFeature {
         Ok(match what {
             What::Query(request) => {
                 let mut page = reader.query(request).await?;
+                self.check_not_offline(id, Timestamp(page.read_ts))?;
                 page.load = guard.load();
                 page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
                 Reply::Page(page)
             }
             What::Lookup(lookup) => {
-                Reply::Lookup(unique::lookup(&self.store, id, lookup, deadline).await?)
+                let result = unique::lookup(&self.store, id, lookup, deadline).await?;
+                let marker = offline_marker_key(id);
+                let state = self.store.containing(&marker)?.group().state();
+                let is_marked = |range: &KeyRange| range.contains(&marker);
+                state
+                    .constraints
+                    .check_online(Timestamp(result.at_ts), is_marked)?;
+                Reply::Lookup(result)
             }
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
             What::ReachTs(ts) => Reply::Reached(self.reach(id, Timestamp(ts), deadline).await?),
@@ -265,12 +273,27 @@ impl IndexFeature {
         ts: Timestamp,
         deadline: Instant,
     ) -> Result<v1::IndexReached> {
+        self.check_not_offline(id, ts)?;
         let status = self.projectors.reach(id, ts, deadline).await?;
         Ok(v1::IndexReached {
             read_ts: status.checkpoint_ts.0,
             watermark: status.watermark.0,
             stored_watermark: status.stored_watermark.0,
         })
+    }
+
+    /// Fails if a restore has taken keys of the version offline at or before `at`, and is still unfinished. The projector
+    /// receives none of their changes meanwhile.
+    fn check_not_offline(&self, id: IndexVersionId, at: Timestamp) -> Result<()> {
+        let marker = offline_marker_key(id);
+        let state = self.store.containing(&marker)?.group().state();
+        if state
+            .constraints
+            .is_offline(at, |range| range.contains(&marker))
+        {
+            return Err(Error::offline());
+        }
+        Ok(())
     }
 
     async fn progress(&self, id: IndexVersionId, deadline: Instant) -> Result<v1::IndexProgress> {

@@ -21,7 +21,7 @@ use crate::context::{CommandContext, DELETION_STEP_BYTES};
 use kvorum_rows::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
     AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp,
-    TxnOutcome,
+    TxnOutcome, TxnPart,
 };
 
 /// Deleting a key writes it in this many rows.
@@ -35,8 +35,9 @@ const ROW_HEADER_BYTES: usize = 48;
 pub(super) fn prepare(
     context: &mut CommandContext<'_, '_>,
     primary: &Bytes,
-    ranges: &[KeyRange],
+    part: &TxnPart,
 ) -> Result<Outcome> {
+    let ranges = &part.deletions;
     if let Some(known) =
         record::find_result(context, None, ranges.iter().map(|range| &range.start))?
     {
@@ -46,6 +47,7 @@ pub(super) fn prepare(
         return Ok(Outcome::Refused(refusal));
     }
 
+    let is_offline = context.state.constraints.refuses_txn(part);
     let mut missing = Vec::new();
     for range in ranges {
         // An earlier evaluation of this command has exceeded the largest budget. Record the abort at the first range,
@@ -66,6 +68,14 @@ pub(super) fn prepare(
             .map(StoredLock::range)
             .collect();
         missing.extend(range.without(&locked));
+    }
+
+    // The repetition of a complete prepare succeeds, because a restore waits for the locks from before its start.
+    if is_offline
+        && !missing.is_empty()
+        && let Some(first) = ranges.first()
+    {
+        return abort(context, first, AbortReason::Offline);
     }
 
     let txn = context.id;

@@ -45,7 +45,7 @@ pub fn prepare(
     // This may be a retry, which the locks of the first attempt must not block.
     context.ignore_locks_of = Some(context.id);
     if !part.deletions.is_empty() {
-        return deletion::prepare(context, primary, &part.deletions);
+        return deletion::prepare(context, primary, part);
     }
 
     // A retry finds the locks of the first attempt, or the decision that has released them.

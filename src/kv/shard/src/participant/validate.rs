@@ -93,8 +93,9 @@ pub fn check(
     stage_writes(context, part, expires_at)
 }
 
-/// Returns why the transaction must be aborted regardless of locks: it has exceeded the largest budget, a constraint on
-/// its written keys has changed, or a key that it has read has changed since its start timestamp.
+/// Returns why the transaction must be aborted regardless of locks: it has exceeded the largest budget, one of its
+/// keys is offline, a constraint on its written keys has changed, or a key that it has read has changed since its
+/// start timestamp.
 ///
 /// A deletion since the start timestamp is found by its tombstone. Garbage collection only removes tombstones up to the
 /// safe point, and a transaction that started before the safe point has already been refused as too old (rule R7).
@@ -107,6 +108,9 @@ fn find_abort_reason(
 ) -> Result<Option<AbortReason>> {
     if let Some(excess) = context.excess {
         return Ok(Some(AbortReason::OverBudget(excess)));
+    }
+    if context.state.constraints.refuses_txn(part) {
+        return Ok(Some(AbortReason::Offline));
     }
     let start_ts = context.id.seen_ts;
     if context

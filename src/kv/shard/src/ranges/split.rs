@@ -92,7 +92,7 @@ pub fn split(
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();
     state.garbage = state.garbage.half();
-    let new = ShardState {
+    let mut new = ShardState {
         closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) {
             Timestamp::ZERO
         } else {
@@ -121,6 +121,8 @@ pub fn split(
     state.descriptor.epoch = epoch;
     state.end_since = timestamp;
     state.range_since = timestamp;
+    state.clip_restores();
+    new.clip_restores();
     let child = new.descriptor.clone();
     context.shards.new_shards.push(new);
     Ok(Outcome::Split { child })

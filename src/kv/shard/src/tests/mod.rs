@@ -9,6 +9,7 @@ mod expiry;
 mod formats;
 mod history;
 mod model;
+mod offline;
 mod script_txn;
 mod scripts;
 mod split_keys;

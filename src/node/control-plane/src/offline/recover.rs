@@ -93,7 +93,8 @@ impl SurvivingData {
         let cluster_id = ClusterId(rand::random());
         let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
         let constraints = self.copy_rows(&store, cluster_id, progress)?;
-        store.write(self.new_shards(&constraints), Durability::Synced)?;
+        let shards = self.new_shards(&constraints, &self.unfinished_restores()?);
+        store.write(shards, Durability::Synced)?;
         drop(store);
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
@@ -158,8 +159,30 @@ impl SurvivingData {
         Ok(constraints)
     }
 
+    /// Returns the constraints that keep the keys of unfinished restores offline. Only those count whose record has
+    /// survived, because nothing else could bring their keys online again.
+    fn unfinished_restores(&self) -> Result<Vec<WriteConstraint>> {
+        let mut constraints = Vec::new();
+        let records = KeyRange::prefix(keyspace::RESTORE_PROGRESS);
+        self.visit_rows(&records, |record, _| {
+            for replica in self.replicas() {
+                for constraint in replica.state.constraints.unfinished_restores() {
+                    if constraint.rule == record && !constraints.contains(constraint) {
+                        constraints.push(constraint.clone());
+                    }
+                }
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(constraints)
+    }
+
     /// Returns the records of one shard for each range. Everything before the start of these shards is too old to read.
-    fn new_shards(&self, constraints: &[WriteConstraint]) -> WriteBatch {
+    fn new_shards(
+        &self,
+        constraints: &[WriteConstraint],
+        restores: &[WriteConstraint],
+    ) -> WriteBatch {
         let start = self.start_ts();
         let mut batch = WriteBatch::new();
         for (position, (range, source)) in self.ranges.iter().enumerate() {
@@ -191,6 +214,9 @@ impl SurvivingData {
                 .is_some_and(|end| *end <= keyspace::user_key(b""));
             if !has_only_system_keys {
                 state.constraints = WriteConstraints::recovered(constraints, &range.start, start);
+            }
+            for restore in restores {
+                state.recover_restore(restore);
             }
             kvorum_multiraft::put_group(&mut batch, state);
         }

@@ -211,9 +211,13 @@ impl RequestAuthorizer<'_> {
     fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
         use v1::backup_request::What;
         match what {
-            Some(What::Read(_) | What::Divide(_) | What::Mark(_) | What::CompletedTs(_)) => {
-                self.any_in(Read, GrantScope::Backup)
-            }
+            Some(
+                What::Read(_)
+                | What::Changes(_)
+                | What::Divide(_)
+                | What::Mark(_)
+                | What::CompletedTs(_),
+            ) => self.any_in(Read, GrantScope::Backup),
             Some(What::Protection(request)) => self.protection(request),
             _ => self.unrestricted(),
         }

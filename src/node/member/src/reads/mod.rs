@@ -36,8 +36,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_types::{
-    Error, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result,
-    Timestamp,
+    Error, ErrorKind, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole,
+    Result, Timestamp,
 };
 
 /// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
@@ -113,9 +113,20 @@ pub struct ReplicaReader<'a> {
     /// Used to determine the outcomes of the transactions that hold locks.
     pub router: &'a TxnRouter,
     pub deadline: Instant,
+    /// Whether reads at a timestamp also return the keys of an unfinished restore.
+    pub includes_offline: bool,
 }
 
 impl ReplicaReader<'_> {
+    /// Sets [`includes_offline`](Self::includes_offline).
+    #[must_use]
+    pub fn including_offline(self, includes_offline: bool) -> Self {
+        Self {
+            includes_offline,
+            ..self
+        }
+    }
+
     /// Reads one key.
     ///
     /// # Errors
@@ -169,7 +180,8 @@ impl ReplicaReader<'_> {
         keys: &[Bytes],
     ) -> Result<ReadResponse<Vec<Option<Record>>>> {
         let get = |at, resolved| self.replica.get_at(keys, at, resolved);
-        let mut response = self.read_as_planned(plan, get).await?;
+        let overlaps = |range: &KeyRange| keys.iter().any(|key| range.contains(key));
+        let mut response = self.read_as_planned(plan, overlaps, get).await?;
 
         // Expired records count as absent.
         let mut last_expiry = None;
@@ -227,7 +239,7 @@ impl ReplicaReader<'_> {
             };
             self.replica.scan_page(request, resolved)
         };
-        let response = self.read(at, scan).await?;
+        let response = self.read(&request.range, at, scan).await?;
         self.wait_for_expiry(response.value.last_expiry, response.at)
             .await?;
         Ok(response)
@@ -247,26 +259,30 @@ impl ReplicaReader<'_> {
                 ReadAttempt::Locked(page.locks)
             })
         };
-        let response = self.read(at, count).await?;
+        let response = self.read(range, at, count).await?;
         self.wait_for_expiry(response.value.last_expiry, response.at)
             .await?;
         Ok(response)
     }
 
-    /// Chooses the timestamp, and reads at it with `attempt`.
+    /// Chooses the timestamp, and reads `range` at it with `attempt`.
     async fn read<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
+        range: &KeyRange,
         at: ReadAt,
         attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
     ) -> Result<ReadResponse<T>> {
         let plan = self.plan(at).await?;
-        self.read_as_planned(plan, attempt).await
+        let overlaps = |other: &KeyRange| other.intersect(range).is_some();
+        self.read_as_planned(plan, overlaps, attempt).await
     }
 
     /// Waits until the replica is readable, and calls `attempt`. Repeats this until no lock hides the result.
+    /// `overlaps` returns whether a range contains any of the keys that `attempt` reads.
     async fn read_as_planned<T, F: Future<Output = Result<ReadAttempt<T>>>>(
         &self,
         mut plan: ReadPlan,
+        overlaps: impl Fn(&KeyRange) -> bool,
         attempt: impl Fn(Timestamp, ResolvedTxns) -> F,
     ) -> Result<ReadResponse<T>> {
         loop {
@@ -278,6 +294,7 @@ impl ReplicaReader<'_> {
                         .await?
                 }
             };
+            self.check_online(&plan, &overlaps)?;
             match attempt(plan.at, plan.resolved.clone()).await? {
                 ReadAttempt::Read(value) => return Ok(plan.response(value, source)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
@@ -286,6 +303,22 @@ impl ReplicaReader<'_> {
                     Box::pin(self.resolve_locks(&mut plan, locks)).await?
                 }
             }
+        }
+    }
+
+    /// Checks that no restore was unfinished for the keys at the planned timestamp, at which the replica must be
+    /// readable. If a split has moved the keys and their constraints, the read itself fails.
+    fn check_online(&self, plan: &ReadPlan, overlaps: impl Fn(&KeyRange) -> bool) -> Result<()> {
+        if self.includes_offline {
+            return Ok(());
+        }
+        let state = self.replica.group().state();
+        match state.constraints.check_online(plan.at, overlaps) {
+            // The restore has ended since this node chose the timestamp, so another attempt succeeds.
+            Err(error) if error.kind == ErrorKind::TooOld && plan.level != ReadLevel::Snapshot => {
+                Err(Error::unavailable(error.message))
+            }
+            checked => checked,
         }
     }
 

@@ -77,6 +77,7 @@ pub async fn get_latest(
             replica,
             router,
             deadline,
+            includes_offline: false,
         };
         let read = async {
             let plan = ReadPlan::linearizable(at, ready?);

@@ -1,11 +1,13 @@
 //! The node's side of backups: reading rows, and recording backups in the system shard. `kvorum_backup_tool` decides
-//! what to read. The module `restore` writes the rows back, and `status` reports on both.
+//! what to read. The module `restore` writes the rows back, `offline` keeps clients away meanwhile, and `status` reports
+//! on both.
 //!
 //! A *mark* is a random number that a backup stores in the cluster. If a later backup doesn't find it, the cluster's
 //! disks may have been put back to an earlier state, so the later backup can't build on the earlier one.
 //!
 //! All keys in this module are internal: they begin with their keyspace byte.
 
+mod offline;
 mod restore;
 mod status;
 
@@ -21,9 +23,10 @@ use kvorum_rows::mvcc;
 use kvorum_shard::PageRequest;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits,
+    Change, Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits,
 };
 
+pub use offline::set_access;
 pub use restore::restore_transaction;
 pub use status::{unfinished_restore, watch_records};
 
@@ -60,7 +63,11 @@ pub async fn read(
     if read.max_bytes > 0 {
         request.max_bytes = request.max_bytes.min(read.max_bytes as usize);
     }
-    let page = rows.page_of(request, at, deadline).await?;
+    // A restore reads its own keys, and a backup records which restores are unfinished.
+    let includes_offline = true;
+    let page = rows
+        .page_of(request, at, includes_offline, deadline)
+        .await?;
 
     let backup_rows = page.rows.into_iter().map(|(key, record)| row(key, record));
     Ok(v1::BackupReply {
@@ -83,6 +90,48 @@ async fn read_cluster_version(rows: &InternalRows, deadline: Instant) -> Result<
         rows: vec![row],
         ..Default::default()
     })
+}
+
+/// Reads a page of the changes of system records, in commit order.
+///
+/// # Errors
+///
+/// `Invalid` if the range is not one of system records in backups. `TooOld` if the changelog was truncated.
+pub async fn changes(
+    rows: &InternalRows,
+    request: v1::BackupChanges,
+    deadline: Instant,
+) -> Result<v1::BackupReply> {
+    let range = request.range.unwrap_or_default();
+    let range = KeyRange::new(range.start, range.end);
+    check_readable(&range)?;
+    if !keyspace::system_range().covers(&range) {
+        return Err(not_in_backups(&range.start));
+    }
+    let after = validate::timestamp("after_ts", request.after_ts)?;
+    let up_to = validate::timestamp("up_to_ts", request.up_to_ts)?;
+
+    let system = rows.system()?;
+    let (page, _) = system
+        .changes(&range, after, up_to, false, deadline)
+        .await?;
+    let mut reply = v1::BackupReply {
+        next: page.rest,
+        through_ts: page.through.0,
+        ..Default::default()
+    };
+    for transaction in page.transactions {
+        for Change { key, value, .. } in transaction.changes {
+            let without_keys = |value| replace_token_keys(&key, value, TokenKey::default);
+            reply.rows.push(v1::BackupRow {
+                value: value.map(without_keys).transpose()?,
+                commit_ts: transaction.commit_ts.0,
+                key,
+                ..Default::default()
+            });
+        }
+    }
+    Ok(reply)
 }
 
 /// Divides the keys that a range has in its first shard into parts of similar size. Reads no rows.

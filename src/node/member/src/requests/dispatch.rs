@@ -36,6 +36,7 @@ use kvorum_protocol::convert::{self, ValidatedRequest};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
+use kvorum_protocol::validate::RequestOptions;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_two_phase_commit::TxnCommit;
@@ -92,13 +93,13 @@ impl Dispatcher {
         let request = convert::validate_request(*request)?;
 
         let Some(read_ts) = history::chosen_timestamp(&request) else {
-            return Ok(self.handle(request, header.id, deadline));
+            return Ok(self.handle(request, header, deadline));
         };
 
         // The client's timestamp may come from an earlier cluster.
         Ok(Box::pin(async move {
             self.history.check(read_ts, deadline).await?;
-            self.handle(request, header.id, deadline).await
+            self.handle(request, header, deadline).await
         }))
     }
 
@@ -107,15 +108,22 @@ impl Dispatcher {
     fn handle(
         &self,
         request: ValidatedRequest,
-        id: Option<RequestId>,
+        header: RequestOptions,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Reply>> {
+        let RequestOptions {
+            id,
+            includes_offline,
+            ..
+        } = header;
         match request {
             ValidatedRequest::Write(operation) => {
                 Box::pin(async move { self.write(&operation, id, deadline).await })
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
-            ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
+            ValidatedRequest::GetMany { keys, at } => {
+                Box::pin(self.get_many(keys, at, includes_offline, deadline))
+            }
             ValidatedRequest::Lock { owner, request } => {
                 Box::pin(self.lock(owner, request, deadline))
             }
@@ -132,7 +140,9 @@ impl Dispatcher {
                     Box::pin(self.commit_with_features(commit, feature_operations, deadline))
                 }
             }
-            ValidatedRequest::ChangesPage(query) => Box::pin(self.changes_page(query, deadline)),
+            ValidatedRequest::ChangesPage(query) => {
+                Box::pin(self.changes_page(query, includes_offline, deadline))
+            }
             ValidatedRequest::Consumer(what) => Box::pin(self.consumer(what, deadline)),
             ValidatedRequest::Feature(request) => Box::pin(self.feature(request, id, deadline)),
             ValidatedRequest::Backup(what) => Box::pin(self.backup(what, id, deadline)),
@@ -252,6 +262,15 @@ impl Dispatcher {
                 let _guard = self.node.in_flight.begin_read()?;
                 backup::read(rows, read, deadline).await.map(Reply::Backup)
             }
+            What::Changes(changes) => {
+                let _guard = self.node.in_flight.begin_read()?;
+                backup::changes(rows, changes, deadline)
+                    .await
+                    .map(Reply::Backup)
+            }
+            What::SetAccess(access) => backup::set_access(rows, access, deadline)
+                .await
+                .map(Reply::Backup),
             What::Divide(range) => {
                 let _guard = self.node.in_flight.begin_read()?;
                 backup::divide(rows, range).await.map(Reply::Backup)

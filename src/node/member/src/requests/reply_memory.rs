@@ -102,7 +102,7 @@ impl ReplyEstimate {
         use backup_request::What;
         use v1::protection_request::Action;
         match &backup.what {
-            Some(What::Read(_) | What::Divide(_)) => Self::PAGE,
+            Some(What::Read(_) | What::Changes(_) | What::Divide(_)) => Self::PAGE,
             // A request without an action lists all protections.
             Some(What::Protection(request)) if request.action() == Action::Unspecified => {
                 Self::PAGE

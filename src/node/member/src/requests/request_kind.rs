@@ -176,7 +176,8 @@ fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> 
             let first_key = write.rows.iter().map(|row| &row.key).min()?;
             Some(("backup.restore", system_key_name(first_key)?))
         }
-        What::Divide(_) => None,
+        What::Divide(_) | What::Changes(_) => None,
+        What::SetAccess(_) => Some(("backup.set_access", String::new())),
         What::Protection(request) => {
             let is_release = request.action() == protection_request::Action::Release;
             if is_release && OwnerKind::of(&request.owner) == Some(OwnerKind::Schedule) {

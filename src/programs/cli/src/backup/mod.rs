@@ -65,7 +65,7 @@ pub enum Command {
         /// With --data: continue even if some keys have no intact replica in these directories.
         #[arg(long, requires = "data")]
         allow_missing: bool,
-        /// Continue even if an import or the restore of a prefix is unfinished, so that some of its keys are missing.
+        /// Continue even if an import or the restore of a prefix is unfinished. Its keys can't be restored to that time.
         #[arg(long)]
         allow_unfinished: bool,
     },
@@ -75,6 +75,8 @@ pub enum Command {
     /// Also show the times between the backups that can't be restored.
     Verify(LocationArgs),
     /// Restore a backup into a new cluster, or restore the keys with a prefix.
+    ///
+    /// Clients can neither read nor write the restored data until it is complete.
     Restore {
         #[command(flatten)]
         location: LocationArgs,
@@ -89,13 +91,17 @@ pub enum Command {
         #[arg(long)]
         without_sagas: bool,
         /// Continue even if the cluster will delete some of the restored keys, because their leases are not restored.
-        /// This can happen with --prefix or --at.
+        /// This can happen with --prefix, or with --at in backups of version 1.
         #[arg(long)]
         allow_missing_leases: bool,
+        /// Continue even if an import or the restore of a prefix was unfinished at the restored time, and leave out
+        /// its keys.
+        #[arg(long)]
+        allow_unfinished: bool,
         #[command(flatten)]
         ranges: ParallelArgs,
     },
-    /// Give up an unfinished restore, and delete its data, including what clients have written since it began.
+    /// Give up an unfinished restore or import, delete its data, and let clients use its keys again.
     AbandonRestore {
         /// The prefix of the restore, if it has one. Only the keys with this prefix are deleted.
         #[arg(long, value_name = "PREFIX")]
@@ -105,6 +111,8 @@ pub enum Command {
         yes: bool,
     },
     /// Delete the backups that are only needed to restore older states.
+    ///
+    /// First verifies the backups that remain. If one of them is damaged, nothing is deleted.
     Prune {
         #[command(flatten)]
         location: LocationArgs,
@@ -210,6 +218,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             prefix,
             without_sagas,
             allow_missing_leases,
+            allow_unfinished,
             ranges,
         } => {
             let prefix = prefix
@@ -222,6 +231,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 prefix,
                 without_sagas,
                 allow_missing_leases,
+                allow_unfinished,
             };
             let report = kvorum_backup_tool::restore(
                 &client,
@@ -244,7 +254,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             let oldest = SystemTime::now()
                 .checked_sub(keep)
                 .map_or(Timestamp::ZERO, timestamp_at);
-            let ids = kvorum_backup_tool::prune(&location.open(false)?, oldest, dry_run).await?;
+            let location = location.open(false)?;
+            let ids =
+                kvorum_backup_tool::prune(&location, oldest, dry_run, &progress_bars()).await?;
             show::pruned(context, &ids, dry_run)?;
         }
         Command::Schedule(args) => schedule::run(context, &args).await?,
@@ -278,7 +290,7 @@ async fn abandon_restore(
     let which = if has_deleted {
         &which
     } else {
-        "nothing, because it had not begun to write"
+        "nothing, because it had written nothing"
     };
     let text = format!("abandoned the restore of backup {backup}, and deleted {which}");
     context.finish(text, json!({ "abandoned": backup }))

@@ -8,7 +8,7 @@ use super::show;
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;
-use kvorum_backup_tool::{BackupLocation, ScheduleOptions};
+use kvorum_backup_tool::{BackupKind, BackupLocation, ScheduleOptions};
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub struct Args {
     once: bool,
     #[command(flatten)]
     ranges: ParallelArgs,
-    /// Continue even if an import or the restore of a prefix is unfinished, so that some of its keys are missing.
+    /// Continue even if an import or the restore of a prefix is unfinished. Its keys can't be restored to that time.
     #[arg(long)]
     allow_unfinished: bool,
 }
@@ -47,13 +47,16 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
     }
     let location = args.location.open(true)?;
     if args.once {
-        return back_up(context, &location, args).await;
+        let round = back_up(context, &location, args).await?;
+        return prune(context, &location, args, round.began).await;
     }
     let stop = stop_on_signals()?;
     let repeat = async {
+        let mut has_damaged_backup = false;
         loop {
             let began = tokio::time::Instant::now();
-            let pause = match back_up(context, &location, args).await {
+            let result = back_up_and_prune(context, &location, args, &mut has_damaged_backup);
+            let pause = match result.await {
                 Ok(()) => args.every.saturating_sub(began.elapsed()),
                 Err(CliError::Error(error))
                     if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) =>
@@ -70,11 +73,39 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
     stop.run_until_cancelled(repeat).await.unwrap_or(Ok(()))
 }
 
+/// After it has found a damaged backup, prunes only with the next full one, because each attempt reads all backups.
+async fn back_up_and_prune(
+    context: &CliContext,
+    location: &BackupLocation,
+    args: &Args,
+    has_damaged_backup: &mut bool,
+) -> Result<(), CliError> {
+    let round = back_up(context, location, args).await?;
+    if *has_damaged_backup && !round.has_full_backup {
+        return Ok(());
+    }
+    *has_damaged_backup = false;
+    match prune(context, location, args, round.began).await {
+        Err(CliError::Error(error)) if error.kind == ErrorKind::Corrupt => {
+            tracing::error!(%error, "can't delete old backups; retrying after the next full backup");
+            *has_damaged_backup = true;
+            Ok(())
+        }
+        pruned => pruned,
+    }
+}
+
+struct Round {
+    /// Backups have the cluster's time, which may differ from this machine's.
+    began: Timestamp,
+    has_full_backup: bool,
+}
+
 async fn back_up(
     context: &CliContext,
     location: &BackupLocation,
     args: &Args,
-) -> Result<(), CliError> {
+) -> Result<Round, CliError> {
     let client = context.client().await?;
     let options = ScheduleOptions {
         full_every: args.full_every,
@@ -82,22 +113,34 @@ async fn back_up(
         parallelism: args.ranges.parallel,
         allow_unfinished: args.allow_unfinished,
     };
-    // Backups have the cluster's time, which may differ from this machine's.
-    let now = client.timestamp().await?;
+    let mut round = Round {
+        began: client.timestamp().await?,
+        has_full_backup: false,
+    };
     let backups =
         kvorum_backup_tool::create_scheduled(&client, location, options, &show::progress_bars())
             .await?;
     for created in backups {
+        round.has_full_backup |= created.manifest.kind() == BackupKind::Full;
         show::created(context, &created)?;
     }
-    if let Some(keep) = args.keep {
-        let oldest_ms = now
-            .ms()
-            .saturating_sub(keep.as_millis().try_into().unwrap_or(u64::MAX));
-        let ids = kvorum_backup_tool::prune(location, Timestamp::from_ms(oldest_ms), false).await?;
-        if !ids.is_empty() {
-            show::pruned(context, &ids, false)?;
-        }
+    Ok(round)
+}
+
+async fn prune(
+    context: &CliContext,
+    location: &BackupLocation,
+    args: &Args,
+    now: Timestamp,
+) -> Result<(), CliError> {
+    let Some(keep) = args.keep else {
+        return Ok(());
+    };
+    let keep_ms = keep.as_millis().try_into().unwrap_or(u64::MAX);
+    let oldest = Timestamp::from_ms(now.ms().saturating_sub(keep_ms));
+    let ids = kvorum_backup_tool::prune(location, oldest, false, &show::progress_bars()).await?;
+    if !ids.is_empty() {
+        show::pruned(context, &ids, false)?;
     }
     Ok(())
 }

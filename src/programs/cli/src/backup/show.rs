@@ -154,9 +154,6 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         time(report.at),
         report.at
     );
-    if report.writes == 0 && !report.was_resumed {
-        text += "\nthe backup contains no matching keys";
-    }
     if !report.indexes.is_empty() {
         text += &format!(
             "\nthese indexes are being built: {}",
@@ -164,8 +161,10 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         );
     }
     if report.may_lack_keys {
-        text += "\nwarning: keys may be missing, because an import or the restore of a prefix may have been unfinished at \
-                 the restored time. If so, repeat that import or restore";
+        text += "\nkeys are missing if an import or the restore of a prefix was unfinished at that time: repeat it";
+    }
+    if report.has_inferred_definitions {
+        text += "\nbackups of version 1 lack the definitions that were both created and deleted between two backups";
     }
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");
@@ -194,7 +193,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     }
 
     let object =
-        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
+        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
             .and(fields!(collisions => kept_users, renamed_roles))
             .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
     context.print(text, object)

@@ -191,7 +191,6 @@ async fn new_manifest(
         None => source.timestamp().await?,
     };
 
-    // Backups omit the record of an unfinished restore, so their data would seem complete.
     let unfinished = unfinished_restore(source, ts).await?;
     if let Some(unfinished) = unfinished {
         unfinished.check_backup_is_allowed(options)?;

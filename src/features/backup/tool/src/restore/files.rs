@@ -1,4 +1,4 @@
-//! Chooses the files that a restore needs, and their order: keys, changes, sagas, and system records.
+//! Chooses the files that a restore needs, and their order: keys, changes, and sagas.
 //!
 //! The progress record only counts files, so a command that continues a restore must get the same order. The files with
 //! keys are interleaved, so that those of a step come from different key ranges:
@@ -19,21 +19,16 @@ pub(super) struct NeededFile<'a> {
     pub file: &'a DataFile,
 }
 
-/// Returns the files to restore, in order.
+/// Returns the files to restore, in order. The system records are read separately.
 pub(super) fn needed_files<'a>(plan: &RestorePlan<'a>) -> Result<Vec<NeededFile<'a>>> {
     let options = &plan.state.options;
     let key_files = files_of(&plan.chain, Section::Keys);
     let mut files = interleave(&key_files, plan.state.ranges);
     files.extend(files_of(&plan.chain, Section::Changes));
-    if options.prefix.is_some() {
-        return Ok(files);
-    }
-
-    if !options.without_sagas {
+    if options.prefix.is_none() && !options.without_sagas {
         check_sagas_are_known(plan)?;
         files.extend(files_of(&[plan.last], Section::Sagas));
     }
-    files.extend(files_of(&[plan.last], Section::System));
     Ok(files)
 }
 
@@ -54,14 +49,14 @@ pub(super) fn steps<'f, 'a>(
     steps
 }
 
-fn files_of<'a>(backups: &[&'a Manifest], section: Section) -> Vec<NeededFile<'a>> {
+pub(super) fn files_of<'a>(backups: &[&'a Manifest], section: Section) -> Vec<NeededFile<'a>> {
     let mut files = Vec::new();
     for &backup in backups {
-        for file in &backup.files {
-            if file.section == section {
-                files.push(NeededFile { backup, file });
-            }
-        }
+        files.extend(
+            backup
+                .files_of(section)
+                .map(|file| NeededFile { backup, file }),
+        );
     }
     files
 }

@@ -1,22 +1,27 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
-//! 1. Choose the backups, and check that the target is empty (`plan`). Store a progress record in the cluster.
-//! 2. Verify all files that are needed (`files`), and check that no key would lose its lease (`orphans`). Move the
-//!    cluster's time past the backups (`time`).
-//! 3. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
+//! 1. Choose the backups (`plan`), determine the system records at the restored timestamp (`system_state`), and check
+//!    that there is something to restore (`presence`).
+//! 2. Store a progress record in the cluster, take the target offline, and check that it is empty.
+//! 3. Verify all files that are needed (`checks`, `files`), and check that no key would lose its lease (`orphans`). Move
+//!    the cluster's time past the backups (`time`).
+//! 4. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
 //!    changes. Between steps, update the progress record.
-//! 4. Discard the cluster's history, and write the leases and the definitions (`system`).
-//! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
+//! 5. Discard the cluster's history, and write the leases and the definitions (`system`).
+//! 6. Add the users, bring the target online, and delete the progress record. Sagas and the timers of leases start now.
 //!
 //! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
-//! cluster's *history* is the old versions of its keys, and its changelog. A restore takes many transactions, so reads
-//! at the timestamps in between would see only a part of the data. Discarding the history prevents such reads.
-//! The restore of a prefix keeps the history, unless the backup is of another cluster and the target has no other keys.
+//! cluster's *history* is the old versions of its keys, and its changelog. It is discarded, so that the clients of the
+//! lost cluster can't continue at their timestamps. The restore of a prefix keeps the history, unless the backup is of
+//! another cluster and the target has no other keys.
 
+mod checks;
 mod files;
 mod orphans;
 mod plan;
+mod presence;
 mod system;
+mod system_state;
 mod time;
 
 use futures::future::{try_join, try_join_all};
@@ -24,16 +29,16 @@ use futures::future::{try_join, try_join_all};
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
-use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter};
-use crate::target::{key_range, last_of_each_key};
+use crate::restore_record::{IMPORT, RestoreOptions, RestoreProgress, RestoreWriter};
+use crate::target::last_of_each_key;
 use files::NeededFile;
 use kvorum_access::NameCollisions;
-use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
+use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::{ErrorKind, Result, Timestamp};
-use orphans::OrphanedKeys;
-use plan::RestorePlan;
+use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp};
+use plan::{RestorePlan, TargetContents};
+use system_state::SystemState;
 
 /// How many times at most the progress is stored while the files of a snapshot are written.
 ///
@@ -53,8 +58,11 @@ pub struct RestoreReport {
     pub writes: u64,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
-    /// Whether the restored state may be from the middle of an import, or of the restore of a prefix.
+    /// Whether [`RestoreOptions::allow_unfinished`] was needed.
     pub may_lack_keys: bool,
+    /// Whether the timestamp is between two backups of version 1, which lack the definitions that existed only between
+    /// them.
+    pub has_inferred_definitions: bool,
     /// The names of the indexes that the cluster builds in the background.
     pub indexes: Vec<String>,
     /// A message for each unique index that could not be built.
@@ -66,13 +74,13 @@ pub struct RestoreReport {
 }
 
 /// Restores a backup into an empty cluster, or into an empty prefix. Continues an interrupted restore with the same
-/// options. Other clients must not write to the restored keys until it has finished. Up to `parallelism` key ranges are
+/// options. The restored data is offline for clients until it is complete. Up to `parallelism` key ranges are
 /// written at the same time, and each needs memory for two files.
 ///
 /// # Errors
 ///
-/// - `Invalid` if no backup covers the timestamp, if the target is not empty, or if keys would lose their leases (see
-///   [`RestoreOptions::allow_missing_leases`]). Nothing was written.
+/// - `Invalid` if no backup covers the timestamp, if there is nothing to restore, if the target is not empty, or if
+///   keys would be missing (see [`RestoreOptions`]). Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
 /// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
@@ -84,161 +92,169 @@ pub async fn restore(
     parallelism: usize,
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
-    // The progress record doesn't store this option. Reset it, so that the options can be compared with the stored ones.
-    let allow_missing_leases = std::mem::take(&mut options.allow_missing_leases);
-    let entries = catalogue::list(location).await?;
-
-    // This timestamp precedes the check that the target is empty. With it, `begin` detects another restore that has
-    // run since then, even one that has already deleted its record.
-    let checked_ts = client.timestamp().await?;
+    // The progress record doesn't store these options. Reset them, so that the others can be compared with it.
+    let allows_missing_leases = std::mem::take(&mut options.allow_missing_leases);
+    let allows_unfinished = std::mem::take(&mut options.allow_unfinished);
     let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
-    let plan = RestorePlan::choose(&writer, &entries, options, parallelism).await?;
-    let files = files::needed_files(&plan)?;
-
-    // Take over the progress record, or create it. Each write of rows is conditional on the record's value, so the
-    // writes of earlier commands fail from now on.
-    if plan.has_written_rows {
-        writer.store(&plan.state).await?;
-    } else {
-        writer.begin(&plan.state, checked_ts).await?;
+    if let Some(report) = end_earlier_command(&mut writer, &options).await? {
+        return Ok(report);
     }
 
+    let entries = catalogue::list(location).await?;
+    let plan = RestorePlan::choose(&writer, &entries, options, parallelism).await?;
+    let prefix = plan.state.options.prefix.as_ref();
+    if plan.target == TargetContents::Occupied && prefix.is_none() {
+        return Err(checks::occupied_cluster());
+    }
+    let files = files::needed_files(&plan)?;
+    let system = SystemState::read(location, &plan).await?;
     let mut running = RunningRestore {
         writer,
         location,
-        report: plan.first_report(),
-        state: plan.state,
-        checks_leases: !allow_missing_leases && !plan.has_written_rows,
+        entries: &entries,
+        files: &files,
+        keys: system.complete_keys(prefix),
+        system,
+        state: plan.state.clone(),
+        report: RestoreReport {
+            at: plan.at,
+            backups: plan.chain.iter().map(|backup| backup.id()).collect(),
+            was_resumed: plan.target == TargetContents::Interrupted
+                || plan.state.files_verified > 0,
+            ..RestoreReport::default()
+        },
+        plan,
+        allows_missing_leases,
+        allows_unfinished,
         parallelism: parallelism.max(1),
         progress,
     };
-    if let Err(error) = running.prepare(&files, &entries, plan.last).await {
-        // Leave no record of a restore that has written nothing, and can never finish.
-        let is_permanent = matches!(
-            error.kind,
-            ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied
-        );
-        if is_permanent && running.state.is_target_untouched {
-            // This deletes the record. `None` means that no users are added.
-            running.writer.finish(None).await?;
-        }
-        return Err(error);
+    running.prepare().await?;
+    running.write_all().await
+}
+
+/// Brings the target online if an earlier command has left it offline, although it has nothing more to write. Returns a
+/// report if that command has completed the restore with these options.
+async fn end_earlier_command(
+    writer: &mut RestoreWriter<'_>,
+    options: &RestoreOptions,
+) -> Result<Option<RestoreReport>> {
+    let Some(earlier) = writer.progress()? else {
+        return Ok(None);
+    };
+    if earlier.is_complete {
+        writer.release(&earlier).await?;
+        let is_same =
+            earlier.backup != IMPORT && plan::check_same_options(&earlier, options).is_ok();
+        return Ok(is_same.then(|| RestoreReport {
+            at: earlier.options.at.unwrap_or_default(),
+            backups: vec![earlier.backup],
+            was_resumed: true,
+            ..RestoreReport::default()
+        }));
     }
-    running.write_all(&files).await
+    if earlier.is_target_untouched
+        && plan::check_target(writer, options).await? == TargetContents::Occupied
+    {
+        writer.release(&earlier).await?;
+    }
+    Ok(None)
 }
 
 struct RunningRestore<'a> {
     writer: RestoreWriter<'a>,
     location: &'a BackupLocation,
+    entries: &'a [BackupEntry],
+    plan: RestorePlan<'a>,
+    files: &'a [NeededFile<'a>],
+    system: SystemState,
+    /// The ranges of the user keys to restore.
+    keys: Vec<KeyRange>,
     state: RestoreProgress,
     report: RestoreReport,
-    /// Whether to refuse keys with missing leases. If an earlier command has written rows, it has already decided this.
-    checks_leases: bool,
+    allows_missing_leases: bool,
+    allows_unfinished: bool,
     parallelism: usize,
     progress: ReportProgress<'a>,
 }
 
 impl RunningRestore<'_> {
-    /// Does everything that precedes the first row. `last` is the last backup that the restore uses.
-    async fn prepare(
-        &mut self,
-        files: &[NeededFile<'_>],
-        entries: &[BackupEntry],
-        last: &Manifest,
-    ) -> Result<()> {
-        let mut orphans = None;
-        if self.checks_leases {
-            orphans = self.orphan_counter(last).await?;
+    /// Does everything that precedes the first row.
+    async fn prepare(&mut self) -> Result<()> {
+        if self.plan.target != TargetContents::Interrupted {
+            self.check_contents().await?;
         }
-        self.verify(files, orphans.as_mut()).await?;
-        if let Some(orphans) = &orphans {
-            self.check_no_orphans(orphans, last)?;
+        if self.plan.target == TargetContents::Occupied {
+            return Err(self.refuse_occupied_target().await);
         }
 
-        // The verification may have taken long, so check the target again.
-        let client = self.writer.client;
-        if self.state.is_target_untouched {
-            plan::check_target(&self.writer, &self.state.options).await?;
-            self.state.discards_history = plan::discards_history(client, &self.state).await?;
-        }
+        // Each write of rows is conditional on the record's value, so the writes of earlier commands fail from now on.
+        self.writer.take_offline(&self.state).await?;
+        let error = match self.check_offline_target().await {
+            Ok(TargetContents::Occupied) => {
+                self.writer.release(&self.state).await?;
+                return Err(self.refuse_occupied_target().await);
+            }
+            Ok(_) => return Ok(()),
+            Err(error) => error,
+        };
 
-        self.report.advanced_ms =
-            time::advance_past_backups(client, entries, self.report.at, &self.state).await?;
-        Ok(())
+        // Leave no trace of a restore that has written nothing, and can never finish.
+        let is_permanent = matches!(
+            error.kind,
+            ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied
+        );
+        if is_permanent && self.state.is_target_untouched {
+            self.writer.release(&self.state).await?;
+        }
+        Err(error)
     }
 
-    /// Verifies the files that no earlier command has verified. With `orphans`, also counts the orphaned keys of all files.
-    async fn verify(
-        &mut self,
-        files: &[NeededFile<'_>],
-        mut orphans: Option<&mut OrphanedKeys>,
-    ) -> Result<()> {
-        let location = self.location;
-        let all_files = files.iter().map(|needed| needed.file).collect();
-        let files_verified = self.state.files_verified;
-        let mut report_file = file_counter(self.progress, "verifying", all_files, files_verified);
-
-        let (verified, unverified) = files.split_at(files_verified.min(files.len()));
-        if let Some(orphans) = orphans.as_deref_mut() {
-            // The progress record doesn't contain the orphaned keys, so these files must be read again.
-            for step in verified.chunks(self.parallelism) {
-                self.count_orphans(step, orphans).await?;
-            }
+    /// Checks the target again, because a client or another restore may have written to it before it went offline. Unless
+    /// it is occupied, also checks the files, and moves the cluster's time.
+    async fn check_offline_target(&mut self) -> Result<TargetContents> {
+        if self.state.is_target_untouched
+            && plan::check_target(&self.writer, &self.state.options).await?
+                == TargetContents::Occupied
+        {
+            return Ok(TargetContents::Occupied);
         }
-        for step in unverified.chunks(self.parallelism) {
-            if let Some(orphans) = orphans.as_deref_mut() {
-                self.count_orphans(step, orphans).await?;
-            } else {
-                let checks = step.iter().map(|needed| async {
-                    let id = needed.backup.id();
-                    location.check_file(&id, needed.file).await?
-                });
-                try_join_all(checks).await?;
-            }
-
-            self.state.files_verified += step.len();
-            self.writer.store(&self.state).await?;
-            for needed in step {
-                report_file(needed.file);
-            }
-        }
-        Ok(())
+        let advance = self.check_files().await?;
+        let connection = self.writer.client.connection();
+        connection.advance_time_past(advance.past).await?;
+        self.report.advanced_ms = advance.ahead_ms;
+        Ok(self.plan.target)
     }
 
     /// Writes the files that no earlier command has written, and ends the restore.
-    async fn write_all(mut self, files: &[NeededFile<'_>]) -> Result<RestoreReport> {
+    async fn write_all(mut self) -> Result<RestoreReport> {
         self.state.is_target_untouched = false;
         self.writer.store(&self.state).await?;
 
+        let files = self.files;
         let all_files = files.iter().map(|needed| needed.file).collect();
         let files_done = self.state.files_done;
         let mut report_file = file_counter(self.progress, "restoring", all_files, files_done);
         let remaining = files.get(files_done..).unwrap_or_default();
-        let data_count = remaining.partition_point(|needed| needed.file.section != Section::System);
-        let (data_files, system_files) = remaining.split_at(data_count);
 
         self.writer.discard_history(&self.state).await?;
-        self.write_data(data_files, &mut report_file).await?;
-        self.report.may_lack_keys |= self.state.may_end_within_import;
+        self.write_data(remaining, &mut report_file).await?;
+        self.report.may_lack_keys =
+            self.may_be_within_unknown_import() || !self.system.unfinished.is_empty();
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
-        // files, because these create the indexes, which read the changelog.
+        // records, because these create the indexes, which read the changelog.
         self.writer.discard_history(&self.state).await?;
 
-        // The system files don't count towards `files_done`. They contain the users, which are only written by `finish`. So
-        // a command that continues after a crash must read these files again.
         let mut users = None;
-        for needed in system_files {
-            if let Some(record) = self.write_system_file(*needed).await? {
-                users = Some(record);
-            }
-            report_file(needed.file);
+        if self.state.options.prefix.is_none() {
+            self.report.has_inferred_definitions = self.system.is_inferred;
+            users = self.write_system_records().await?;
         }
-
         if let Some(users) = &users {
             self.report.collisions = system::collisions(self.writer.client, users).await?;
         }
-        self.writer.finish(users).await?;
+        self.writer.complete(&self.state, users).await?;
         Ok(self.report)
     }
 
@@ -282,7 +298,6 @@ impl RunningRestore<'_> {
     /// Adds a file whose `rows` have been written to the progress and to the report.
     fn count_written(&mut self, needed: NeededFile<'_>, rows: &[BackupRow]) {
         self.state.files_done += 1;
-        self.state.may_end_within_import |= may_end_within_import(needed, rows, self.report.at);
         if needed.file.section != Section::Sagas {
             self.report.writes += rows.len() as u64;
         }
@@ -293,24 +308,24 @@ impl RunningRestore<'_> {
         try_join_all(step.iter().map(|needed| self.rows_to_write(*needed))).await
     }
 
-    /// Returns the rows of a file that belong to the restored keys and timestamp, sorted by key.
     async fn rows_to_write(&self, needed: NeededFile<'_>) -> Result<Vec<BackupRow>> {
-        let NeededFile { backup, file } = needed;
-        let mut rows = self.location.read_rows(&backup.id(), file).await??;
-        if file.section != Section::Sagas {
-            let range = key_range(self.state.options.prefix.as_ref());
-            rows.retain(|row| row.commit_ts <= self.report.at.0 && range.contains(&row.key));
+        Ok(self.select_rows(needed.file.section, self.read_file(needed).await?))
+    }
+
+    async fn read_file(&self, needed: NeededFile<'_>) -> Result<Vec<BackupRow>> {
+        let id = needed.backup.id();
+        self.location.read_rows(&id, needed.file).await?
+    }
+
+    /// Returns the rows of a file that belong to the restored keys and timestamp, sorted by key.
+    fn select_rows(&self, section: Section, mut rows: Vec<BackupRow>) -> Vec<BackupRow> {
+        if section != Section::Sagas {
+            let is_restored = |key: &[u8]| self.keys.iter().any(|range| range.contains(key));
+            rows.retain(|row| row.commit_ts <= self.plan.at.0 && is_restored(&row.key));
         }
-        if file.section == Section::Changes {
+        if section == Section::Changes {
             rows = last_of_each_key(rows).into_values().collect();
         }
-        Ok(rows)
+        rows
     }
-}
-
-/// Returns whether `rows` contain imported or restored values, and the rest of their backup is left out because it
-/// follows the timestamp `at`. An import that begins and ends between two backups leaves no other trace.
-fn may_end_within_import(needed: NeededFile<'_>, rows: &[BackupRow], at: Timestamp) -> bool {
-    let is_imported = |row: &BackupRow| row.value.is_some() && row.original_ts != row.commit_ts;
-    needed.file.section == Section::Changes && at < needed.backup.ts && rows.iter().any(is_imported)
 }

@@ -2,13 +2,16 @@
 //!
 //! | Restore | A key is orphaned if its lease is |
 //! | --- | --- |
-//! | everything, at the timestamp of a backup | (never) |
-//! | a prefix, at the timestamp of a backup | in that backup, but not in the target |
-//! | everything, between two backups | neither in the later backup nor in the target |
-//! | a prefix, between two backups | not in the target |
+//! | everything | (never) |
+//! | a prefix | in the backup, but not in the target |
+//! | everything, between two backups of version 1 | neither in these backups nor in the target |
+//! | a prefix, between two backups of version 1 | not in the target |
 //!
 //! A backup can contain a key whose lease has already ended. The source was about to delete that key too, so it is not
-//! orphaned. Leases have no changelog, so between two backups, every lease is assumed to be alive.
+//! orphaned. Version 1 has no changes of leases, so between two of its backups, every lease is assumed to be alive.
+//!
+//! The restore of a prefix doesn't bring leases back, because their holders could then renew them, and would miss that
+//! their keys outside the prefix are gone.
 //!
 //! The keys are counted while the files are verified, before any row is written. The last row of each key decides:
 //!
@@ -24,18 +27,13 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher};
 
 use super::RunningRestore;
-use super::files::NeededFile;
 use crate::target::next_rows;
-use kvorum_backup_format::manifest::{Manifest, Section};
-use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result};
 
 /// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
 const MAX_TRACKED_KEYS: usize = 1_000_000;
-/// Limits the memory for lease ids. It is twice the number that a backup and the target can have together.
-const MAX_TRACKED_LEASES: usize = 4 * MAX_LEASES;
 
 /// The leases whose keys are orphaned.
 enum MissingLeases {
@@ -69,7 +67,7 @@ impl OrphanedKeys {
     }
 
     /// Updates the count with rows to restore. The rows of each key must be passed in the order in which they are written.
-    fn track(&mut self, rows: &[BackupRow]) {
+    pub fn track(&mut self, rows: &[BackupRow]) {
         for row in rows {
             let has_lease = row.value.is_some() && row.lease != 0;
             let is_orphaned = has_lease && self.missing_leases.contains(row.lease);
@@ -89,88 +87,47 @@ impl OrphanedKeys {
     }
 }
 
-fn hash(key: &[u8]) -> u64 {
+pub(super) fn hash(key: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key);
     hasher.finish()
 }
 
-/// Adds the ids of the leases whose records are among `rows`.
-fn add_leases(leases: &mut BTreeSet<u64>, rows: &[BackupRow]) -> Result<()> {
-    for row in rows {
-        let Some(id) = keyspace::lease_of_record(&row.key) else {
-            continue;
-        };
-        if leases.len() >= MAX_TRACKED_LEASES && !leases.contains(&id) {
-            return Err(Error::invalid(format!(
-                "the backup and the cluster have more than {MAX_TRACKED_LEASES} leases, which is too many to check for \
-                 keys with missing leases. Nothing was written: add --allow-missing-leases to skip this check"
-            )));
-        }
-        leases.insert(id);
-    }
-    Ok(())
-}
-
 impl RunningRestore<'_> {
-    /// Returns an empty count, or `None` if no key can be orphaned. `last` is the last backup that the restore uses.
-    pub(super) async fn orphan_counter(&self, last: &Manifest) -> Result<Option<OrphanedKeys>> {
+    /// Returns an empty count, or `None` if no key can be orphaned.
+    pub(super) async fn orphan_counter(&self) -> Result<Option<OrphanedKeys>> {
         let has_prefix = self.state.options.prefix.is_some();
-        let is_at_backup = self.report.at == last.ts;
-        if is_at_backup && !has_prefix {
+        if !has_prefix && !self.system.is_inferred {
             return Ok(None);
         }
 
-        let mut leases = BTreeSet::new();
-        if is_at_backup || !has_prefix {
-            let id = last.id();
-            for file in &last.files {
-                if file.section == Section::System {
-                    let rows = self.location.read_rows(&id, file).await??;
-                    add_leases(&mut leases, &rows)?;
-                }
-            }
-        }
-
+        let mut existing = BTreeSet::new();
         let mut records = keyspace::lease_records();
-        if !is_at_backup {
-            while !records.is_empty() {
-                let rows = next_rows(self.writer.client, &mut records).await?;
-                add_leases(&mut leases, &rows)?;
-            }
-            return Ok(Some(OrphanedKeys::new(MissingLeases::AllExcept(leases))));
+        while !records.is_empty() {
+            let rows = next_rows(self.writer.client, &mut records).await?;
+            existing.extend(
+                rows.iter()
+                    .filter_map(|row| keyspace::lease_of_record(&row.key)),
+            );
         }
 
-        while !records.is_empty() && !leases.is_empty() {
-            for row in next_rows(self.writer.client, &mut records).await? {
-                if let Some(id) = keyspace::lease_of_record(&row.key) {
-                    leases.remove(&id);
+        let missing = match (self.system.is_inferred, has_prefix) {
+            (true, true) => MissingLeases::AllExcept(existing),
+            (true, false) => MissingLeases::AllExcept(&existing | &self.system.leases()),
+            (false, _) => {
+                let missing = &self.system.leases() - &existing;
+                if missing.is_empty() {
+                    return Ok(None);
                 }
+                MissingLeases::Only(missing)
             }
-        }
-        if leases.is_empty() {
-            return Ok(None);
-        }
-        Ok(Some(OrphanedKeys::new(MissingLeases::Only(leases))))
-    }
-
-    /// Reads some files, which also verifies them, and counts their orphaned keys.
-    pub(super) async fn count_orphans(
-        &self,
-        step: &[NeededFile<'_>],
-        orphans: &mut OrphanedKeys,
-    ) -> Result<()> {
-        let contents = self.read_step(step).await?;
-        for (needed, rows) in step.iter().zip(contents) {
-            if matches!(needed.file.section, Section::Keys | Section::Changes) {
-                orphans.track(&rows);
-            }
-        }
-        Ok(())
+        };
+        Ok(Some(OrphanedKeys::new(missing)))
     }
 
     /// Fails if any key is orphaned. All files must have been counted.
-    pub(super) fn check_no_orphans(&self, orphans: &OrphanedKeys, last: &Manifest) -> Result<()> {
+    pub(super) fn check_no_orphans(&self, orphans: &OrphanedKeys) -> Result<()> {
+        let last = self.plan.last;
         let count = orphans.count();
         if count == 0 {
             return Ok(());
@@ -179,9 +136,9 @@ impl RunningRestore<'_> {
         let remedy;
         if self.state.options.prefix.is_some() {
             cause = "it doesn't have their leases, and --prefix restores no leases".to_owned();
-            remedy = "restore into a new cluster without --prefix, at the timestamp of a backup that has these leases".to_owned();
+            remedy = "restore into a new cluster without --prefix".to_owned();
         } else {
-            cause = format!("their leases ended before the next backup, at {}", last.ts);
+            cause = "their leases existed only between two backups of version 1".to_owned();
             remedy = format!(
                 "use the timestamp of a backup, such as {} or {}",
                 last.first_ts(),
@@ -231,14 +188,5 @@ mod tests {
         let mut orphans = OrphanedKeys::new(MissingLeases::Only(BTreeSet::from([7])));
         orphans.track(&[put("alive", 7), put("ended", 8)]);
         assert_eq!(orphans.count(), 1);
-    }
-
-    #[test]
-    fn the_number_of_lease_ids_is_limited() {
-        let record = |id| [plain_row(keyspace::lease_record(id), Some(Bytes::new()))];
-        let mut leases = BTreeSet::from_iter(1..=MAX_TRACKED_LEASES as u64);
-        add_leases(&mut leases, &record(1)).expect("the id is already known");
-        add_leases(&mut leases, &record(u64::MAX)).expect_err("the set is full");
-        assert_eq!(leases.len(), MAX_TRACKED_LEASES);
     }
 }

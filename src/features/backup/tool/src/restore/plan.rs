@@ -10,16 +10,15 @@
 //! | no | none, or not abandoned | a new restore, which skips the files that the same restore has already verified |
 //! | yes | touched, with the same options | the interrupted restore continues |
 //! | yes | touched, with other options | an error |
-//! | yes | none, or untouched | an error, because other clients have written the data |
+//! | yes | none, or untouched | the target is *occupied*, because other clients have written the data |
 //! | any | touched and abandoned | an error, until its data has been deleted |
 
-use super::RestoreReport;
 use crate::catalogue::{self, BackupEntry};
 use crate::restore_record::{
     RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
 use crate::source::BackupSource;
-use crate::target::{has_keys_outside, has_rows, key_range};
+use crate::target::{has_keys_outside, has_rows, target_ranges};
 use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_types::codec::keyspace;
@@ -37,8 +36,17 @@ pub(super) struct RestorePlan<'a> {
     pub at: Timestamp,
     /// The progress from which this command starts.
     pub state: RestoreProgress,
-    /// Whether the target has rows from an interrupted command.
-    pub has_written_rows: bool,
+    pub target: TargetContents,
+}
+
+/// What the target contains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TargetContents {
+    Empty,
+    /// The rows of an interrupted command with the same options.
+    Interrupted,
+    /// The data of clients.
+    Occupied,
 }
 
 impl<'a> RestorePlan<'a> {
@@ -48,17 +56,21 @@ impl<'a> RestorePlan<'a> {
         options: RestoreOptions,
         parallelism: usize,
     ) -> Result<Self> {
-        match check_target(writer, &options).await? {
-            None => Self::for_empty_target(writer, entries, options, parallelism).await,
-            Some(state) => Self::for_interrupted(writer.client, entries, state).await,
+        let target = check_target(writer, &options).await?;
+        match writer.progress()? {
+            Some(state) if target == TargetContents::Interrupted => {
+                Self::for_interrupted(writer.client, entries, state).await
+            }
+            _ => Self::for_new_restore(writer, entries, options, parallelism, target).await,
         }
     }
 
-    async fn for_empty_target(
+    async fn for_new_restore(
         writer: &RestoreWriter<'_>,
         entries: &'a [BackupEntry],
         mut options: RestoreOptions,
         parallelism: usize,
+        target: TargetContents,
     ) -> Result<Self> {
         let chain = catalogue::chain_for(entries, options.at)?;
         let last = last_of(&chain)?;
@@ -71,7 +83,7 @@ impl<'a> RestorePlan<'a> {
             last,
             at,
             state: first_progress(writer, last, options, parallelism).await?,
-            has_written_rows: false,
+            target,
         })
     }
 
@@ -96,22 +108,14 @@ impl<'a> RestorePlan<'a> {
             last,
             at: state.options.at.unwrap_or(last.ts),
             state,
-            has_written_rows: true,
+            target: TargetContents::Interrupted,
         })
     }
 
-    /// Returns the part of the report that is known before any file is read.
-    pub fn first_report(&self) -> RestoreReport {
-        // An import may be unfinished at `at` if it was unfinished at the backup before or after it.
-        let before = self.chain.iter().rfind(|backup| backup.ts <= self.at);
-        let may_lack_keys = self.last.lacks_keys || before.is_some_and(|backup| backup.lacks_keys);
-        RestoreReport {
-            at: self.at,
-            backups: self.chain.iter().map(|backup| backup.id()).collect(),
-            was_resumed: self.has_written_rows || self.state.files_verified > 0,
-            may_lack_keys,
-            ..RestoreReport::default()
-        }
+    /// Returns the backup before the last one, if the restored timestamp is between the two.
+    pub fn backup_before(&self) -> Option<&'a Manifest> {
+        let before = self.chain.iter().rev().nth(1).copied();
+        before.filter(|_| self.at < self.last.ts)
     }
 }
 
@@ -178,6 +182,7 @@ async fn first_progress(
     if is_same_restore {
         state.ranges = earlier.ranges;
         state.files_verified = earlier.files_verified;
+        state.may_end_within_import = earlier.may_end_within_import;
     }
     Ok(state)
 }
@@ -203,12 +208,11 @@ pub(super) async fn discards_history(client: &Client, state: &RestoreProgress) -
     Ok(state.cluster_id != state.target_id && !has_keys_outside(client, prefix).await?)
 }
 
-/// Returns the progress of an interrupted restore with these options, or `None` if the target is empty. Fails if the
-/// target contains anything else.
+/// Finds out what the target contains. Fails if that is the data of another restore.
 pub(super) async fn check_target(
     writer: &RestoreWriter<'_>,
     options: &RestoreOptions,
-) -> Result<Option<RestoreProgress>> {
+) -> Result<TargetContents> {
     let client = writer.client;
     check_no_overlap(client, options).await?;
     let has_data = has_restorable_data(client, options).await?;
@@ -224,47 +228,38 @@ pub(super) async fn check_target(
         ));
     }
     if !has_data {
-        return Ok(None);
+        return Ok(TargetContents::Empty);
     }
     let Some(stored) = stored else {
-        return Err(target_not_empty(options));
+        return Ok(TargetContents::Occupied);
     };
+    check_same_options(&stored, options).map(|()| TargetContents::Interrupted)
+}
 
+/// Checks that a command with these options continues the restore with the progress `stored`.
+pub(super) fn check_same_options(stored: &RestoreProgress, options: &RestoreOptions) -> Result<()> {
     // Without --at, a command continues at the timestamp of the first one.
     let continued = RestoreOptions {
         at: options.at.or(stored.options.at),
         ..options.clone()
     };
     if stored.options != continued {
-        return Err(other_restore(&stored));
+        return Err(other_restore(stored));
     }
-    Ok(Some(stored))
+    Ok(())
 }
 
-/// Returns whether the cluster has anything that a restore with these options would write, other than users.
+/// Returns whether the cluster has anything that a restore with these options would write, other than users, and
+/// leases without keys.
 async fn has_restorable_data(client: &Client, options: &RestoreOptions) -> Result<bool> {
-    if has_rows(client, [key_range(options.prefix.as_ref())]).await? {
+    let mut ranges = target_ranges(options.prefix.as_ref());
+    ranges.retain(|range| *range != keyspace::lease_records());
+    if has_rows(client, ranges).await? {
         return Ok(true);
     }
     if options.prefix.is_some() {
         return Ok(false);
     }
-    if has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await? {
-        return Ok(true);
-    }
     let indexes = client.connection().indexes().await?;
     Ok(indexes.iter().any(|index| !index.dropped))
-}
-
-fn target_not_empty(options: &RestoreOptions) -> Error {
-    if options.prefix.is_some() {
-        return Error::invalid(
-            "the cluster already has keys with this prefix. Nothing was written: first delete them with `kvorum delete \
-             --prefix`",
-        );
-    }
-    Error::invalid(
-        "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
-         only some keys with --prefix",
-    )
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::RunningRestore;
-use super::files::NeededFile;
 use crate::target::read_value;
 use kvorum_access::{AccessRules, NameCollisions};
 use kvorum_client::Client;
@@ -16,36 +15,38 @@ use kvorum_types::{ErrorKind, Result, Timestamp};
 const UNIQUE_BUILD_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl RunningRestore<'_> {
-    /// Writes the records in a file, except for the one with the users, which it returns.
-    pub(super) async fn write_system_file(
-        &mut self,
-        needed: NeededFile<'_>,
-    ) -> Result<Option<BackupRow>> {
-        let id = needed.backup.id();
-        let rows = self.location.read_rows(&id, needed.file).await??;
-
-        let mut users = None;
+    /// Writes the system records, except for the one with the users, which it returns.
+    pub(super) async fn write_system_records(&mut self) -> Result<Option<BackupRow>> {
+        let mut records = std::mem::take(&mut self.system.records);
+        let users = records.remove(keyspace::ACCESS_RULES);
+        let mut indexes = Vec::new();
         let mut others = Vec::new();
-        for row in rows {
+        for row in records.into_values() {
             if keyspace::index_records().contains(&row.key) {
                 let record = row.value.unwrap_or_default();
-                self.create_index(&record).await?;
-            } else if row.key == keyspace::ACCESS_RULES {
-                users = Some(row);
+                indexes.push(codec::decode::<CatalogueEntry>(
+                    &record,
+                    "an index in the backup",
+                )?);
             } else {
                 others.push(row);
             }
         }
         self.writer.write(&others).await?;
+
+        // The builds read the keys like any client. No client may write until the unique indexes can check it.
+        indexes.retain(|index| !index.dropped);
+        if !indexes.is_empty() {
+            self.writer.allow_reads(&self.state).await?;
+        }
+        for index in indexes {
+            self.create_index(index).await?;
+        }
         Ok(users)
     }
 
-    /// Creates the index that a record describes. The cluster builds its rows again.
-    async fn create_index(&mut self, record: &[u8]) -> Result<()> {
-        let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
-        if index.dropped {
-            return Ok(());
-        }
+    /// Creates an index. The cluster builds its rows again.
+    async fn create_index(&mut self, index: CatalogueEntry) -> Result<()> {
         let was_in_use = index.is_in_use();
         let Some(version) = index.active.or(index.building) else {
             return Ok(());
@@ -77,7 +78,7 @@ impl RunningRestore<'_> {
             return Ok(());
         }
 
-        // With `--at`, the rows can be older than the index, and have duplicates. Its queries must still work.
+        // An index of version 1 can have accepted duplicates. The data must be restored, and its queries must still work.
         self.writer.store(&self.state).await?;
         client.connection().drop_index(&spec.name).await?;
         spec.kind = IndexKind::Value.name().into();

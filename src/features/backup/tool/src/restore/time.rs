@@ -1,4 +1,4 @@
-//! Moves the time of the target cluster ahead, so that its new timestamps are above the restored ones.
+//! Determines how far the time of the target cluster must move ahead, so that its new timestamps are above the restored ones.
 
 use crate::catalogue::BackupEntry;
 use crate::restore_record::RestoreProgress;
@@ -9,13 +9,20 @@ use kvorum_types::{Error, Result, Timestamp};
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
 const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Moves the cluster's time past the restored state at `at`. Returns by how many milliseconds.
-pub(super) async fn advance_past_backups(
+/// The timestamp that the cluster's time must pass.
+pub(super) struct TimeAdvance {
+    pub past: Timestamp,
+    /// How far that is ahead of the cluster's time.
+    pub ahead_ms: u64,
+}
+
+/// Returns how far the cluster's time must move for the restored state at `at`. Fails if that is too far.
+pub(super) async fn needed_advance(
     client: &Client,
     entries: &[BackupEntry],
     at: Timestamp,
     state: &RestoreProgress,
-) -> Result<u64> {
+) -> Result<TimeAdvance> {
     let now = client.timestamp().await?;
     let mut target = at;
     if state.discards_history {
@@ -35,6 +42,8 @@ pub(super) async fn advance_past_backups(
              {MAX_ADVANCE_IN_USE_MS} ms. Nothing was written: correct the clocks, or restore into a new cluster"
         )));
     }
-    client.connection().advance_time_past(target).await?;
-    Ok(ahead_ms)
+    Ok(TimeAdvance {
+        past: target,
+        ahead_ms,
+    })
 }

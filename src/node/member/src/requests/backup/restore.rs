@@ -42,7 +42,10 @@ pub async fn restore_transaction(
     restored: v1::RestoreWrite,
     deadline: Instant,
 ) -> Result<TxnCommit> {
-    let mut part = TxnPart::default();
+    let mut part = TxnPart {
+        includes_offline: true,
+        ..TxnPart::default()
+    };
 
     // With the guard among its reads, the transaction fails if the record has changed.
     if let Some(guard) = restored.guard {

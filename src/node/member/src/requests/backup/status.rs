@@ -82,7 +82,7 @@ pub fn unfinished_restore(member: &Member) -> Option<Problem> {
     }
     Some(Problem::new(
         ProblemKind::RestoreUnfinished,
-        "a restore or an import is running or was interrupted, so the data is incomplete",
+        "a restore or an import is running or was interrupted, so its data is offline",
         "if it is not running, repeat `kvorum backup restore` or `kvorum import` with the same arguments, or delete \
          its data with `kvorum backup abandon-restore`",
     ))

@@ -16,13 +16,15 @@ use kvorum_protocol::convert::{self, ChangesQuery};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_replica::changes::WaitContent;
+use kvorum_replica::replica::Replica;
 use kvorum_shard::ChangesPage;
-use kvorum_types::Result;
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 impl Dispatcher {
     pub(super) async fn changes_page(
         &self,
         query: ChangesQuery,
+        includes_offline: bool,
         deadline: Instant,
     ) -> Result<Reply> {
         let replica = self.containing(&query.range.start)?;
@@ -69,8 +71,27 @@ impl Dispatcher {
             reply.available_ts = news.available.unwrap_or_default().0;
             add_page(&mut reply, news.page)?;
         }
+
+        if !includes_offline && !query.count_only {
+            let through = Timestamp(reply.through_ts.max(reply.available_ts));
+            check_online(&replica, &range, through)?;
+        }
         Ok(Reply::ChangesPage(Box::new(reply)))
     }
+}
+
+/// Withholds the changes of an unfinished restore. The changes of `range` up to `through` must have been read already.
+fn check_online(replica: &Replica, range: &KeyRange, through: Timestamp) -> Result<()> {
+    let state = replica.group().state();
+    // A split also moves the constraints of its keys.
+    if !state.descriptor.range.covers(range) {
+        return Err(not_here(&range.start));
+    }
+    let overlaps = |other: &KeyRange| other.intersect(range).is_some();
+    if state.constraints.is_offline(through, overlaps) {
+        return Err(Error::offline());
+    }
+    Ok(())
 }
 
 /// Returns whether a waiting client wants the new changes themselves, or only their timestamp.

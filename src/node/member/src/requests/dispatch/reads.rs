@@ -27,6 +27,7 @@ impl Dispatcher {
         &self,
         keys: Vec<Bytes>,
         at: ReadAt,
+        includes_offline: bool,
         deadline: Instant,
     ) -> Result<Reply> {
         let first_key = keys.first().ok_or_else(no_keys)?;
@@ -50,7 +51,9 @@ impl Dispatcher {
         }
 
         let guard = self.node.in_flight.begin_read()?;
-        let response = self.reader(&replica, deadline).get_many(&keys, at).await?;
+        let reader = self.reader(&replica, deadline);
+        let reader = reader.including_offline(includes_offline);
+        let response = reader.get_many(&keys, at).await?;
 
         let read_info = self.read_info(&response, &guard);
         let reply = convert::get_many_reply(response.value, response.at, vec![read_info]);

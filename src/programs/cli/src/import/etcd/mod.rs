@@ -101,6 +101,13 @@ pub async fn run(
     let client = context.client().await?.with_deadline(retry_timeout);
     let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
     let checked = source.check(&prefix).await.map_err(unwritten)?;
+    if checked == 0 && args.replace {
+        return Err(Error::invalid(
+            "the source has no keys, so --replace would only delete those of the cluster. Nothing was written: check the \
+             source",
+        )
+        .into());
+    }
     let (name, revision) = source.identify().await.map_err(unwritten)?;
     let target = ImportTarget::begin(&client, prefix.clone(), name, revision, args.replace).await?;
 

@@ -1,0 +1,153 @@
+//! Deletes old backups, after it has verified those that remain.
+//!
+//! The *base* is the last full backup from which the oldest wanted timestamp can be restored.
+
+use std::collections::BTreeSet;
+
+use crate::catalogue::{BackupEntry, BackupState, Catalogue, read_catalogue};
+use crate::location::BackupLocation;
+use crate::progress::ReportProgress;
+use crate::verify::verify;
+use kvorum_backup_format::manifest::BackupKind;
+use kvorum_types::{Error, Result, Timestamp};
+
+/// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. Returns their ids. With
+/// `dry_run`, only returns the ids. If there are any, first reads all files of the backups that are needed.
+///
+/// # Errors
+///
+/// `Corrupt` if a needed backup can't be restored. Nothing was deleted. Otherwise, as for [`list`](crate::list).
+pub async fn prune(
+    location: &BackupLocation,
+    oldest: Timestamp,
+    dry_run: bool,
+    progress: ReportProgress<'_>,
+) -> Result<Vec<String>> {
+    let Catalogue { entries, discarded } = read_catalogue(location).await?;
+    let Some(base) = oldest_base(&entries, oldest) else {
+        return Ok(Vec::new());
+    };
+    let ids: Vec<String> = obsolete(&entries, oldest)
+        .into_iter()
+        .map(|entry| entry.id.clone())
+        .collect();
+    if !ids.is_empty() {
+        check_restorable(location, &replacements(&entries, base, &ids), progress).await?;
+    }
+    if dry_run {
+        return Ok(ids);
+    }
+
+    for id in &ids {
+        location.delete_backup(id).await?;
+    }
+
+    // The markers of newer discarded backups stay, because stalled commands may still try to finish them.
+    for backup in discarded {
+        if backup.ts <= entries[base].ts {
+            location.delete_backup(&backup.id).await?;
+        }
+    }
+    Ok(ids)
+}
+
+/// Returns the backups on which restores rely once those with the ids `obsolete` are gone.
+fn replacements(entries: &[BackupEntry], base: usize, obsolete: &[String]) -> Vec<BackupEntry> {
+    let obsolete = BTreeSet::from_iter(obsolete);
+    let mut kept = Vec::new();
+    for (position, entry) in entries.iter().enumerate() {
+        let is_relied_on = match entry.state {
+            BackupState::Complete(_) => !obsolete.contains(&entry.id),
+            BackupState::Incomplete(_) => false,
+            BackupState::Unreadable(_) => position > base,
+        };
+        if is_relied_on {
+            kept.push(entry.clone());
+        }
+    }
+    kept
+}
+
+async fn check_restorable(
+    location: &BackupLocation,
+    kept: &[BackupEntry],
+    progress: ReportProgress<'_>,
+) -> Result<()> {
+    let problems = verify(location, kept, progress).await?;
+    let Some(first) = problems.first() else {
+        return Ok(());
+    };
+    Err(Error::corrupt(format!(
+        "backup {} would be kept, but can't be restored: {}. Nothing was deleted: create a full backup, and prune again \
+         when the damaged one is no longer needed. `kvorum backup verify` lists all problems",
+        first.backup, first.error
+    )))
+}
+
+/// Returns the position of the last full backup from which `oldest` can be restored, with all keys.
+fn oldest_base(entries: &[BackupEntry], oldest: Timestamp) -> Option<usize> {
+    entries.iter().rposition(|entry| {
+        entry.kind == BackupKind::Full
+            && entry.ts <= oldest
+            && entry.manifest().is_ok_and(|manifest| !manifest.lacks_keys)
+    })
+}
+
+/// Returns the backups that no restore to `oldest` or later needs, newest first.
+fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
+    // Keep the base and all later backups. If there is no base, keep everything.
+    let (older, kept) = entries.split_at(oldest_base(entries, oldest).unwrap_or(0));
+
+    let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
+    // A kept backup may depend on one before the base, so add the predecessor of each needed backup. Going from newest
+    // to oldest follows whole chains in one pass. A backup that is still being created needs its predecessors too.
+    for entry in entries.iter().rev() {
+        if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) =
+            &entry.state
+            && needed.contains(&entry.id)
+        {
+            needed.extend(&manifest.previous);
+        }
+    }
+    // Keep unreadable backups: they may just be encrypted with a different key.
+    let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
+    older
+        .iter()
+        .rev()
+        .filter(|entry| is_readable(entry) && !needed.contains(&entry.id))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalogue::tests::{entries, two_chains};
+    use kvorum_backup_format::manifest::Manifest;
+
+    #[test]
+    fn pruning_keeps_everything_that_recent_restores_need() {
+        let deleted = |entries: &[BackupEntry], oldest| -> Vec<u64> {
+            obsolete(entries, Timestamp(oldest))
+                .iter()
+                .map(|entry| entry.ts.0)
+                .collect()
+        };
+        let mut all = two_chains();
+        assert!(deleted(&all, 39).is_empty());
+        assert_eq!(deleted(&all, 40), [30, 20, 10]);
+        assert_eq!(deleted(&all, 999), [30, 20, 10]);
+        let partial = Manifest {
+            lacks_keys: true,
+            ..all[3].manifest().expect("complete").clone()
+        };
+        all[3].state = BackupState::Complete(partial);
+        assert!(deleted(&all, 999).is_empty());
+        all[3].state = BackupState::Incomplete(None);
+        assert!(deleted(&all, 999).is_empty());
+        // An incremental backup was created while a full one was still running.
+        let mut all = entries(&[(5, None), (10, None), (40, None), (50, Some(1))]);
+        assert_eq!(deleted(&all, 999), [5]);
+        all[3].state = BackupState::Incomplete(all[3].manifest().ok().cloned());
+        assert_eq!(deleted(&all, 999), [5]);
+    }
+}
