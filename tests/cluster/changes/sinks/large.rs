@@ -73,6 +73,25 @@ async fn the_largest_transactions_stay_whole_in_another_cluster() {
     assert_eq!(sizes.collect::<Vec<_>>(), [MAX_TXN_KEYS, 10_096]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn a_unique_value_can_move_between_the_parts_of_a_transaction() {
+    let source = Cluster::start_single().await;
+    let client = source.client().await;
+    let replica = Replica::postgres().await;
+    let Replica::Postgres(server) = &replica else {
+        unreachable!()
+    };
+    put_all(&client, (0..MAX_TXN_KEYS).map(key), "1").await;
+    put_all(&client, [key(MAX_TXN_KEYS)].iter(), "7").await;
+    replica.sink(&source, "run --once", 0).await;
+    let index = "CREATE UNIQUE INDEX ON bank (value) WHERE value = '7'";
+    server.sql(index).await.expect("created");
+    delete(&client, &[(0, MAX_TXN_KEYS + 1)], "first").await;
+    replica.sink(&source, "run --once", 0).await;
+    replica.assert_equal(&source).await;
+}
+
 async fn a_million_deletions_need_little_memory(replica: Replica) {
     const KEYS: usize = 1_000_000;
     const STEP: usize = 5000;

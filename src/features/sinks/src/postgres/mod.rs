@@ -25,7 +25,7 @@ mod verify;
 use kvorum_client::sink::{
     Comparison, ForeignRows, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait,
 };
-use kvorum_types::Result;
+use kvorum_types::{Result, limits};
 
 use crate::{Options, errors};
 use connection::{Connection, Server, get};
@@ -106,9 +106,17 @@ impl Target for Postgres {
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         let (connection, layout) = self.begin(batch).await?;
-        while let Some(events) = batch.next_json_events().await? {
-            rows::write(&connection, &layout, batch, &events).await?;
+        // One part of a transaction may take a unique value that a later part frees. So the parts are written together,
+        // unless deleted ranges make them too many.
+        let mut events = Vec::new();
+        while let Some(part) = batch.next_json_events().await? {
+            events.extend(part);
+            if events.len() > limits::MAX_INTERNAL_TXN_KEYS {
+                rows::write(&connection, &layout, batch, &events).await?;
+                events.clear();
+            }
         }
+        rows::write(&connection, &layout, batch, &events).await?;
         // This must be the last statement. It fails in an aborted transaction, whereas COMMIT would report success.
         let update = "UPDATE kvorum_sinks SET checkpoint = $2, watermark = $3 WHERE name = $1";
         let checkpoint = batch.checkpoint().to_vec();
