@@ -6,6 +6,7 @@ mod foreign_rows;
 mod large;
 mod leases;
 mod recovery;
+mod unique;
 
 use std::collections::BTreeMap;
 

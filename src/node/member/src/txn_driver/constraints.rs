@@ -3,6 +3,8 @@
 //! A *rule* is the key of a feature's record that describes such a check. Each shard knows the rules for its keys
 //! ([`WriteConstraints`]). Before a commit begins, the feature of each rule adds reads and writes to it, or rejects it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
@@ -74,7 +76,17 @@ pub(super) async fn check(
     for rule in rules {
         let feature = router.write_check(rule)?;
         let added = feature.check(rule, &commit, deadline).await?;
+
+        // An added deletion replaces the transaction's own write of that key.
+        let deletions = added.writes.iter().filter(|write| write.is_delete());
+        let deleted: BTreeSet<&Bytes> = deletions.map(TxnWrite::key).collect();
+        commit
+            .part
+            .writes
+            .retain(|write| !deleted.contains(write.key()));
+
         commit.part.reads.extend(added.reads);
+        commit.part.conditions.extend(added.conditions);
         commit.part.writes.extend(added.writes);
     }
     commit.part.reads.sort_unstable();

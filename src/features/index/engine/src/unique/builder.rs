@@ -25,7 +25,7 @@ use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::{UniqueSnapshot, has_all_dead_letters, read_state, read_stored_state};
-use super::violations;
+use super::{expired, violations};
 use crate::store::IndexStore;
 use crate::wire::version_ref;
 use kvorum_client::Client;
@@ -257,7 +257,7 @@ impl UniqueIndexBuilder {
     ) -> Result<()> {
         let mut range = self.indexed_keys();
         range.start = range.start.max(next);
-        let mut page = self.page(snapshot, range).await?;
+        let mut page = self.page(snapshot, range.clone()).await?;
         let mut values = ValuesByKey::new();
         let mut value_count = 0;
         for (key, record) in page.rows {
@@ -273,6 +273,9 @@ impl UniqueIndexBuilder {
             value_count += owner_rows.len();
             values.insert(key, owner_rows);
         }
+
+        range.end = page.next.clone().or(range.end);
+        expired::delete_in(snapshot, range).await?;
 
         // `part` writes the owner rows. A value that already belongs to another key is returned as a duplicate instead.
         let (part, duplicates) = snapshot.assign(values, &[]).await?;
@@ -378,6 +381,10 @@ async fn delete_outdated(snapshot: &UniqueSnapshot<'_>, page: &ScanPage) -> Resu
         .map(|(row, record)| (row.clone(), record.value.clone()))
         .collect();
     let values_by_owner = snapshot.values(&owners, &owner_by_row).await?;
+    let absent = owners
+        .into_iter()
+        .filter(|owner| !values_by_owner.contains_key(owner));
+    expired::delete_among(snapshot, absent.collect()).await?;
 
     let mut part = TxnPart::default();
     for (row, record) in &page.rows {

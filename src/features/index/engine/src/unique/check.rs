@@ -55,6 +55,8 @@ struct CoveredWrites<'a> {
     owner_rows: ValuesByKey,
     /// The keys whose stored content the check depends on. The transaction must read them.
     reads: Vec<Bytes>,
+    /// The keys whose new rows have unique values, but have already expired, as a sink or a restore can write them.
+    expired: Vec<Bytes>,
 }
 
 /// Returns the reads and writes that a unique index adds to a commit. Fails if the commit would create a duplicate. `rule`
@@ -103,8 +105,9 @@ async fn check_part(
         contents,
         owner_rows,
         mut reads,
+        expired,
     } = covered_writes(snapshot, part).await?;
-    let (mut added, duplicates) = snapshot.assign(owner_rows, &part.deletions).await?;
+    let (mut added, duplicates) = assign(snapshot, owner_rows, expired, part).await?;
 
     // Each duplicate is a written key that wants a value which another key has. The duplicates of a key are adjacent.
     let by_key: Vec<&[DuplicateKeys]> = duplicates.chunk_by(|a, b| a.key == b.key).collect();
@@ -133,6 +136,27 @@ async fn check_part(
     Ok(added)
 }
 
+/// Assigns the written values to their keys. An `expired` row takes no value from another row. But the changelog would
+/// show it as a duplicate, so its put becomes a deletion in that case.
+async fn assign(
+    snapshot: &UniqueSnapshot<'_>,
+    mut values: ValuesByKey,
+    expired: Vec<Bytes>,
+    part: &TxnPart,
+) -> Result<(TxnPart, Vec<DuplicateKeys>)> {
+    if !expired.is_empty() {
+        let (added, duplicates) = snapshot.assign(values.clone(), &part.deletions).await?;
+        if duplicates.is_empty() {
+            return Ok((added, duplicates));
+        }
+    }
+    values.extend(expired.iter().map(|key| (key.clone(), BTreeSet::new())));
+    let (mut added, duplicates) = snapshot.assign(values, &part.deletions).await?;
+    let deletions = expired.into_iter().map(|key| TxnWrite::Delete { key });
+    added.writes.extend(deletions);
+    Ok((added, duplicates))
+}
+
 /// Finds the unique values of the writes in `part`. Fails if a row can't be indexed, or if there are too many values.
 async fn covered_writes<'a>(
     snapshot: &UniqueSnapshot<'_>,
@@ -149,11 +173,9 @@ async fn covered_writes<'a>(
         }
         let value = new_value(snapshot, write).await?;
         let rows = snapshot.new_owner_rows(key, value.clone()).await;
-        let mut rows =
-            rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
-        // A sink or a restore can write a row that has already expired. Another row may have its values by now.
-        if write.value().is_some() && write.expiry().has_passed(snapshot.at) {
-            rows.clear();
+        let rows = rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
+        if !rows.is_empty() && write.value().is_some() && write.expiry().has_passed(snapshot.at) {
+            writes.expired.push(key.clone());
         }
 
         value_count += rows.len();

@@ -3,6 +3,7 @@
 
 mod builder;
 mod check;
+mod expired;
 mod lookup;
 mod recovery;
 mod snapshot;

@@ -12,7 +12,9 @@ use kvorum_index_core::{
     DuplicateKeys, IndexCheckpoint, IndexDefinition, IndexVersionId, OwnerAssignment, RowError,
     UniqueState, UniqueValue, ValuesByKey, checkpoint_key,
 };
-use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
+use kvorum_types::{
+    Condition, Expect, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, codec,
+};
 
 /// Returns the state by which writes and lookups proceed. An unverified index that is up to date and has no dead letters
 /// can't have refused rows, so it counts as complete.
@@ -57,6 +59,16 @@ pub async fn read_stored_state(
     found
         .map(|record| codec::decode(&record.value, "the state of a unique index"))
         .transpose()
+}
+
+/// Makes a transaction delete a key that was absent at its start, because it may have expired. The transaction conflicts
+/// if the key exists again. If the key is already deleted, the changelog shows no change.
+pub fn delete_absent(part: &mut TxnPart, key: Bytes) {
+    part.conditions.push(Condition {
+        key: key.clone(),
+        expect: Expect::Absent,
+    });
+    part.writes.push(TxnWrite::Delete { key });
 }
 
 pub struct UniqueSnapshot<'a> {
@@ -140,7 +152,7 @@ impl UniqueSnapshot<'_> {
     }
 
     /// Reads the user rows `keys`, and returns the unique values that each of them has and also owns. `owners` maps owner
-    /// rows to user keys. Only about 1 MiB of rows is in memory at a time.
+    /// rows to user keys. Absent rows are left out. Only about 1 MiB of rows is in memory at a time.
     pub async fn values(
         &self,
         mut keys: &[Bytes],
@@ -155,9 +167,8 @@ impl UniqueSnapshot<'_> {
             // To limit its size, the read may return records for only the first keys.
             let (read, rest) = keys.split_at(records.len().min(keys.len()));
             for (key, record) in read.iter().zip(records) {
-                let mut rows = self
-                    .owner_rows(key, record.map(|record| record.value))
-                    .await;
+                let Some(record) = record else { continue };
+                let mut rows = self.owner_rows(key, Some(record.value)).await;
                 rows.retain(|row| owners.get(row) == Some(key));
                 values.insert(key.clone(), rows);
             }
@@ -166,7 +177,8 @@ impl UniqueSnapshot<'_> {
         Ok(values)
     }
 
-    /// Reads the input for [`OwnerAssignment::assign`], and returns its result.
+    /// Reads the input for [`OwnerAssignment::assign`], and returns its result. The transaction also deletes the previous
+    /// owners that have [expired](super::expired).
     pub async fn assign(
         &self,
         written: ValuesByKey,
@@ -183,9 +195,16 @@ impl UniqueSnapshot<'_> {
             kvorum_memory::charge(owners.values().map(Bytes::len).sum())?;
             assignment.owners.extend(owners);
         }
-        let others = self
-            .values(&assignment.other_owners(deletions), &assignment.owners)
-            .await?;
-        Ok(assignment.assign(&others))
+        let mut owners = assignment.other_owners(deletions);
+        let others = self.values(&owners, &assignment.owners).await?;
+        let (mut part, duplicates) = assignment.assign(&others);
+
+        // The condition of a deletion replaces the read, so that the number of keys stays the same.
+        owners.retain(|owner| !others.contains_key(owner));
+        part.reads.retain(|key| owners.binary_search(key).is_err());
+        for absent in owners {
+            delete_absent(&mut part, absent);
+        }
+        Ok((part, duplicates))
     }
 }
