@@ -182,6 +182,22 @@ async fn slow_as_root_concurrent_deleters_free_three_full_disks() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_revoking_a_lease_frees_three_full_disks() {
+    let full = FullCluster::start().await;
+    let lease = full.client.leases().grant(Duration::from_secs(3600)).await;
+    let lease = lease.expect("granted").id;
+    full.fill(|txn, key| txn.put_with_lease(key, value(1980), lease))
+        .await;
+    full.assert_is_freed_by(async {
+        let client = full.client.with_deadline(Duration::from_secs(120));
+        client.leases().revoke(lease).await.expect("revoked");
+        full.wait_until_deleted().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow, and needs root: run scripts/test --full"]
 async fn slow_as_root_expiry_frees_three_full_disks() {
     let full = FullCluster::start().await;
     let now = full.client.timestamp().await.expect("a timestamp");

@@ -39,6 +39,9 @@ const REFUSAL_TTL: Duration = Duration::from_secs(3);
 /// The room above the kept space that a node always has after it has freed what it can.
 const MIN_ROOM_BYTES: u64 = 4 << 20;
 
+/// Larger entries cause more flushes at once than the space for an ordinary compaction allows for.
+const LARGE_ENTRY_BYTES: u64 = 4 << 20;
+
 /// How short of space a node is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DiskPressure {
@@ -151,7 +154,7 @@ impl DiskBudget {
         let mut state = self.0.lock();
         let taken = state
             .check_kept(2 * size_bytes)
-            .and_then(|()| state.take(2 * size_bytes, 2 * backlog_bytes));
+            .and_then(|()| state.take(2 * size_bytes, peak_bytes(backlog_bytes)));
         let Err(missing_bytes) = taken else {
             return Ok(());
         };
@@ -196,8 +199,7 @@ impl DiskBudget {
             return Ok(EntryReservation(None));
         }
 
-        // Each entry is written twice: to the log, and to the store.
-        let needed_bytes = 2 * size_bytes;
+        let needed_bytes = peak_bytes(size_bytes);
         let mut state = self.0.lock();
         let room_bytes = state.room_bytes();
         if needed_bytes > room_bytes {
@@ -302,7 +304,7 @@ impl DiskBudget {
 /// The reason why a leader can't propose an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskShortage {
-    /// The space for the entry, in the log and in the store.
+    /// The space for the entry: in the log, in the store, and for the compaction of a large one.
     pub needed_bytes: u64,
     /// The space that it could use now.
     pub room_bytes: u64,
@@ -391,6 +393,12 @@ impl SpaceBackoff {
             factor.min(600)
         }
     }
+}
+
+/// The space that entries need: in the log, in the store, and if they are large, for the compaction of their rows.
+fn peak_bytes(size_bytes: u64) -> u64 {
+    let copies = if size_bytes > LARGE_ENTRY_BYTES { 3 } else { 2 };
+    copies * size_bytes
 }
 
 /// A malformed entry counts as data. It fails when it is applied.
@@ -503,6 +511,10 @@ mod tests {
         assert_eq!(room_bytes(), Some(2 * MIB), "the entry is not measured yet");
         budget.set(Some(17 * MIB), 0);
         assert_eq!(room_bytes(), Some(5 * MIB));
+
+        budget.set(Some(42 * MIB), 0);
+        let shortage = budget.reserve_entry(11 * MIB).err();
+        assert_eq!(shortage.map(|short| short.needed_bytes), Some(33 * MIB));
 
         budget.set(Some(0), 0);
         assert!(budget.reserve_entry(SMALL_APPEND_BYTES - 1).is_ok());

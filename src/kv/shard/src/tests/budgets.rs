@@ -553,3 +553,65 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
         );
     }
 }
+
+/// Each step copies its values to the history. A full disk has room only for the copies of a few steps.
+#[test]
+fn the_history_of_a_committed_deletion_can_be_discarded_after_each_small_step() {
+    const KEYS: usize = 3000;
+    let range = KeyRange::prefix("k");
+    let as_range = TxnPart {
+        deletions: vec![range.clone()],
+        ..TxnPart::default()
+    };
+    let key_by_key = TxnPart {
+        writes: (0..KEYS)
+            .map(|number| TxnWrite::Delete { key: key(number) })
+            .collect(),
+        ..TxnPart::default()
+    };
+
+    for part in [as_range, key_by_key] {
+        let mut leader = TestLeader::new();
+        let value = Bytes::from(vec![7; limits::MAX_INLINE_VALUE_BYTES]);
+        let puts = (0..KEYS).map(|number| TxnWrite::put(key(number), value.clone()));
+        leader.run(commit(Vec::new(), puts.collect()));
+        let prepare = leader.command(Operation::Txn(TxnCommand::Prepare {
+            primary: "p".into(),
+            part,
+            listed: None,
+        }));
+        leader.submit(&prepare);
+        let commit_ts = leader.now.plus(1);
+
+        let discarded = leader.run(Operation::AdvanceSafePoint {
+            safe_point: commit_ts,
+            truncated: commit_ts,
+            is_urgent: true,
+        });
+        let safe_point = commit_ts;
+        assert_eq!(discarded, Outcome::SafePoint { safe_point });
+        assert_eq!(leader.state.truncated, commit_ts);
+
+        let resolve = ShardCommand {
+            operation: Operation::Txn(TxnCommand::ResolveLocks {
+                span: range.clone(),
+                decision: Decision::Committed { commit_ts },
+            }),
+            ..prepare.clone()
+        };
+        for _ in 0..KEYS / 250 {
+            let batch = leader.evaluate(&resolve);
+            assert!(leader.apply(&batch).expect("is applied") < 1024 * 1024);
+        }
+        assert_eq!(leader.state.counts, TxnCounts::default());
+        assert_eq!((leader.get("k00000"), leader.get("k02999")), (None, None));
+
+        let expired = mvcc::expired_versions(&*leader.engine.view(), ShardId::SYSTEM, safe_point);
+        let expired_bytes = expired.expect("reads").expect("old versions").size_bytes;
+        assert!(expired_bytes > (KEYS * value.len()) as u64);
+
+        // No tombstone proves the commit any more, so a late prepare must be refused for its age.
+        leader.submit(&prepare);
+        assert_eq!(leader.state.counts, TxnCounts::default());
+    }
+}
