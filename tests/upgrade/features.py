@@ -44,6 +44,7 @@ def write(node):
     node.run("index create broken --prefix plain --kind value --on $.field --wait")
     node.run("user create ada --password-stdin --grant read:keys:item/", stdin=PASSWORD)
     node.run("user set-quota ada --requests-per-s 1234")
+    notes |= write_unsuitable_row(node)
     write_sagas(node)
     notes["cursor"] = consume(node)[-1]["cursor"]
     expect(run_sink(node), ["item/1", "item/2"])
@@ -58,6 +59,8 @@ def use(node, notes):
     """Uses the data that backups contain too."""
     use_keys(node, notes)
     use_indexes(node)
+    if "unsuitable_row" in notes:
+        use_unsuitable_row(node, notes["unsuitable_row"])
     use_sagas(node, notes)
     use_etcd(node, notes)
 
@@ -128,6 +131,19 @@ def use_indexes(node):
     for name in INDEXES:
         node.run(f"index verify {name}")
     wait_until("the dead letter is listed", lambda: "plain" in node.run("index dead-letters broken"))
+
+
+def write_unsuitable_row(node):
+    node.run("txn -", stdin='''put sale/1 {"who": "ada", "amount": 10}\nput sale/2 {"who": "bob", "amount": "12.50"}''')
+    node.run("index create spent --prefix sale/ --kind sum --on $.who --measure $.amount --wait")
+    return {"unsuitable_row": "sale/2"}
+
+
+def use_unsuitable_row(node, key):
+    node.run("index create spent --prefix sale/ --kind sum --on $.who --measure $.amount --if-changed --wait")
+    expect(node.objects("""query spent --where 'who = "ada"'""")[0]["sum"], 10)
+    node.run("query spent", exit_code=2)
+    node.expect_text("index dead-letters spent", key)
 
 
 def consume(node):

@@ -176,3 +176,33 @@ async fn the_indexes_of_version_1_answer_for_their_dead_letters() -> Result<()> 
     assert!(client.lookup("by_mail", "ada@example.com").await?.is_some());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_unique_index_of_version_1_still_rejects_duplicates() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let dir = cluster.dir.path().join("old");
+    std::fs::create_dir(&dir).expect("a directory");
+    let mut tar = Command::new("tar");
+    tar.args(["-xf", "tests/cluster/indexes/dead-letters-1.tar.xz", "-C"]);
+    crate::examples::output(tar.arg(&dir));
+    let run = |line: &str| {
+        let mut command = crate::support::kvorum();
+        command.args(["--endpoints", &cluster.nodes[0].grpc]);
+        let output = command.current_dir(&dir).args(line.split(' ')).output();
+        output.expect("runs")
+    };
+    let created = run("backup create backups --data data");
+    assert!(created.status.success(), "{created:?}");
+    let restored = run("backup restore backups");
+    let message = String::from_utf8_lossy(&restored.stderr);
+    assert!(message.contains("user/3"), "{restored:?}");
+
+    let client = cluster.client().await;
+    let bob = r#"{"mails": ["bob@example.com"]}"#;
+    assert_names(client.put("user/4", bob).await, &["user/3"]);
+    client.delete("user/2").await?;
+    client.put("user/3", bob).await?;
+    wait_for_phase(&client, "by_mail", IndexPhase::Ready).await;
+    assert!(client.lookup("by_mail", "ada@example.com").await?.is_some());
+    Ok(())
+}

@@ -52,7 +52,7 @@
 //!
 //! Reads, writes and transactions are strictly serializable: a read sees every write that was acknowledged
 //! before the read began. Only reads at a timestamp of your choice, reads with a staleness bound and index
-//! queries may return older data. By default, queries include the client's own writes: see [`Freshness`].
+//! queries may return older data. By default, queries include all acknowledged writes: see [`Freshness`].
 //!
 //! # Errors and retries
 //!

@@ -13,6 +13,7 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ErrorKind, Result, Timestamp};
 
 const UNIQUE_BUILD_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RunningRestore<'_> {
     /// Writes the system records, except for the one with the users, which it returns.
@@ -66,7 +67,7 @@ impl RunningRestore<'_> {
 
     /// Waits until a unique index is built, because applications rely on it as soon as the restore has ended. If the
     /// cluster rejects the index, the report gets a warning.
-    async fn build_unique_index(&mut self, mut spec: IndexSpec) -> Result<()> {
+    async fn build_unique_index(&mut self, spec: IndexSpec) -> Result<()> {
         let client = self.writer.client.with_deadline(UNIQUE_BUILD_TIMEOUT);
         let rejection = match client.connection().ensure_index(spec.clone()).await {
             Ok(_) => return Ok(()),
@@ -78,15 +79,28 @@ impl RunningRestore<'_> {
             return Ok(());
         }
 
-        // An index of version 1 can have accepted duplicates. The data must be restored, and its queries must still work.
+        // An index of version 1 can cover rows that it would reject. A value index answers its queries, and a unique version
+        // that waits for the correction of these rows rejects new duplicates.
         self.writer.store(&self.state).await?;
-        client.connection().drop_index(&spec.name).await?;
-        spec.kind = IndexKind::Value.name().into();
-        let name = client.connection().ensure_index(spec).await?.name;
+        let connection = client.connection();
+        connection.drop_index(&spec.name).await?;
+        let for_queries = IndexSpec {
+            kind: IndexKind::Value.name().into(),
+            ..spec.clone()
+        };
+        let name = connection.ensure_index(for_queries).await?.name;
+        let record = connection.rebuild_index(&name, Some(spec), false).await?;
+        let version = record.building.map_or(0, |building| building.number);
+        let halted = loop {
+            let progress = connection.index_progress(record.id, version).await?;
+            if matches!(progress.state.as_str(), "halted" | "ready") {
+                break progress;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
         self.report.index_warnings.push(format!(
-            "index {name} was restored with the kind value, because its rows have duplicates: list them with \
-             `kvorum query {name} --duplicates`, correct them, and run `kvorum index create` with `--kind unique \
-             --if-changed`"
+            "index {name} rejects new duplicates, but answers only queries until it is unique again: {}",
+            halted.halted_reason
         ));
         Ok(())
     }
