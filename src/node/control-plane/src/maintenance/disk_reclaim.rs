@@ -115,6 +115,9 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
 struct CompactionSweep {
     /// The sweep begins again if this changes, because rows may then have been deleted behind it.
     replicas: ReplicaSet,
+    /// The replicas' total of deleted bytes when the sweep began. A complete sweep is repeated after further deletions: a
+    /// compaction may remove their expired versions before a round has seen which keys need one, too.
+    deleted_bytes: u64,
     progress: SweepProgress,
 }
 
@@ -332,13 +335,24 @@ impl DiskReclaimer {
             count: ranges.len(),
             snapshot_installations: member.multiraft().snapshot_installations(),
         };
-        let start = match &self.sweep {
+        let deleted_now: u64 = member
+            .multiraft()
+            .groups()
+            .iter()
+            .map(|group| group.state().garbage.deleted_bytes)
+            .sum();
+        let (start, deleted_bytes) = match &self.sweep {
             Some(sweep) if sweep.replicas == replicas => match &sweep.progress {
-                SweepProgress::ContinueAt(key) => key.clone(),
+                SweepProgress::ContinueAt(key) => (key.clone(), sweep.deleted_bytes),
+                SweepProgress::Complete
+                    if deleted_now > sweep.deleted_bytes + MIN_GARBAGE_BYTES =>
+                {
+                    (Bytes::new(), deleted_now)
+                }
                 SweepProgress::Complete => return Ok(()),
             },
             // No sweep has begun, or the replicas have changed since it began. Start at the first key of the store.
-            _ => Bytes::new(),
+            _ => (Bytes::new(), deleted_now),
         };
 
         // The part ends where the next replica begins. If no replica follows, it extends to the end of the store.
@@ -348,7 +362,11 @@ impl DiskReclaimer {
             Some(key) => SweepProgress::ContinueAt(key.clone()),
             None => SweepProgress::Complete,
         };
-        self.sweep = Some(CompactionSweep { replicas, progress });
+        self.sweep = Some(CompactionSweep {
+            replicas,
+            deleted_bytes,
+            progress,
+        });
 
         self.compactor
             .compact_keys(&member.disk, &KeyRange::new(start, end), 0)
