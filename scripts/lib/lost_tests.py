@@ -26,9 +26,10 @@ def problems_of_crate(crate):
         if has_tests and "\ntest = false" in manifest:
             yield f"{path} has tests that never run: remove `test = false` from its manifest"
     # Files with a hyphen belong to messages, or to hand-written tests.
-    for path in crate.glob("stored-formats/*"):
-        if "-" not in path.name and path.name not in stored_types:
-            yield f"{path} has no stored type: rename or move this golden file"
+    for path in crate.glob("stored-formats/**/*"):
+        has_type = {path.name, re.sub(r"V\d+$", "", path.name)} & stored_types
+        if path.is_file() and "-" not in path.name and not has_type:
+            yield f"{path} has no stored type: declare a type with this name in `stored!`"
 
 
 def problems():
