@@ -178,7 +178,8 @@ async fn many_writers_of_one_key_do_not_block_other_keys() {
             "{}",
             run_command(&target, &format!("bench {load} {options} --prefix {load}/")).await
         );
-        let written = kvorum::client::ScanOptions::prefix(format!("{load}/"));
+        // This leaves out the marker of the benchmark.
+        let written = kvorum::client::ScanOptions::prefix(format!("{load}/0"));
         let rows = target
             .cluster
             .client("root")

@@ -194,7 +194,7 @@ async fn a_restored_unique_index_of_version_1_still_rejects_duplicates() -> Resu
     let created = run("backup create backups --data data");
     assert!(created.status.success(), "{created:?}");
     let restored = run("backup restore backups");
-    let message = String::from_utf8_lossy(&restored.stderr);
+    let message = String::from_utf8_lossy(&restored.stdout);
     assert!(message.contains("user/3"), "{restored:?}");
 
     let client = cluster.client().await;

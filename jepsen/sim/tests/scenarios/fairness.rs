@@ -389,7 +389,8 @@ async fn starved_by_readers() -> Vec<String> {
         request: Request::Put,
         own_prefix: "",
     };
-    let operations = [put, Operation::Expiry, Operation::LeaseEnd];
+    // A single put can find a gap between the readers by chance.
+    let operations = [put, put, put, Operation::Expiry, Operation::LeaseEnd];
     Contest::start()
         .await
         .run(Request::Txn(TxnKind::Read), "z/", &operations)

@@ -105,7 +105,8 @@ fn a_full_follower_discards_the_history_of_deletions_but_not_that_of_updates() {
             is_full: true,
             ..Default::default()
         });
-        sleep(3 * SECOND).await;
+        // A flush may fail before the node has released its reserve. After a restart, it has certainly purged its log.
+        restart_follower(&cluster, 1 << 50).await;
         let spare_bytes = cluster.probes()[FOLLOWER]
             .status
             .disk_free_bytes

@@ -65,7 +65,8 @@ impl Load {
     }
 
     fn round_trip_samples(self) -> usize {
-        if self == Self::Transfer { 9 } else { 3 }
+        let is_transfer = matches!(self, Self::Transfer | Self::TransferWithTwoGets);
+        if is_transfer { 9 } else { 3 }
     }
 
     /// Returns the numbers of the keys of one operation. With three shards, two keys are in different ones.
