@@ -155,6 +155,9 @@ async fn a_cluster_is_offline_until_its_restore_is_complete() -> Result<()> {
     assert_eq!(export.status.code(), Some(3), "{export:?}");
     assert!(lines.starts_with(r#"{"export_failed":"#), "{lines}");
     assert_eq!(lines.lines().count(), 1, "{lines}");
+    let doctor = on(&cluster).arg("doctor").output().expect("started");
+    let problems = String::from_utf8_lossy(&doctor.stdout);
+    assert!(!problems.contains("a test write and read"), "{problems}");
 
     assert!(
         restore(&client, &location, None, NO_PROGRESS)

@@ -103,7 +103,7 @@ pub enum Operation {
         /// changelog is truncated only up to the oldest of them. In any case, it is truncated at least up to
         /// the safe point.
         truncated: Timestamp,
-        /// Whether a disk is full. The safe point may then pass the start of running transactions, but no write lock.
+        /// Whether a disk is full. The safe point may then pass the start of running transactions, and their locks.
         is_urgent: bool,
     },
     /// Splits the shard in two. The shard keeps the keys below `at`, and a new shard gets the others.

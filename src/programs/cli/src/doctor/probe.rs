@@ -9,7 +9,7 @@ use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, Placement};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Result, ShardId, limits};
+use kvorum_types::{Error, ErrorCause, ErrorKind, Expect, KeyRange, Result, ShardId, limits};
 
 const CONCURRENT_PROBES: usize = 32;
 
@@ -45,6 +45,8 @@ pub async fn probe_shards(client: &Client, map: &GetMapReply) -> ProbeReport {
         match result {
             Ok(()) => report.working_shards += 1,
             Err(error) if error.kind == ErrorKind::Denied => report.was_denied = true,
+            // The shard has replied, and its nodes report the restore.
+            Err(error) if error.has_cause(ErrorCause::RestoreUnfinished) => {}
             Err(error) => {
                 report.problem = Some(probe.problem(&error));
                 break;
