@@ -1,6 +1,6 @@
 //! Keeps duplicates out of the changelog, in which an expired row exists until it is deleted.
 //!
-//! The value of an expired row is free at once. So whoever forgets that the row had it, also deletes the row:
+//! The value of an expired row is free at once. So a transaction that takes the value from the row also deletes the row:
 //!
 //! | Who | Deletes |
 //! | --- | --- |
