@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
+
 use super::RunningRestore;
 use crate::target::read_value;
 use kvorum_access::{AccessRules, NameCollisions};
@@ -10,7 +12,7 @@ use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{BackupRow, IndexSpec};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{ErrorKind, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 const UNIQUE_BUILD_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -91,12 +93,19 @@ impl RunningRestore<'_> {
         let name = connection.ensure_index(for_queries).await?.name;
         let record = connection.rebuild_index(&name, Some(spec), false).await?;
         let version = record.building.map_or(0, |building| building.number);
+        let give_up_at = Instant::now() + UNIQUE_BUILD_TIMEOUT;
         let halted = loop {
             let progress = connection.index_progress(record.id, version).await?;
             if matches!(progress.state.as_str(), "halted" | "ready") {
                 break progress;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            if Instant::now() >= give_up_at {
+                return Err(Error::unavailable(format!(
+                    "index {name} has not checked its rows within a day, and the restore is unfinished: see `kvorum \
+                     index status {name}`, and repeat the command"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
         };
         self.report.index_warnings.push(format!(
             "index {name} rejects new duplicates, but answers only queries until it is unique again: {}",
