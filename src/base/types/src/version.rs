@@ -22,8 +22,10 @@ impl ClusterVersion {
     /// The oldest version at which nodes of this build run. New clusters begin with it, and older data directories
     /// get it at their first start.
     pub const OLDEST: Self = Self(2);
+    /// Adds the records of access that has ended, and the callers of Nexus endpoints.
+    pub const REVOCATIONS: Self = Self(3);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self::REVOCATIONS;
 
     /// Converts a number that `sender` has sent.
     ///
