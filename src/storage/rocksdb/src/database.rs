@@ -13,7 +13,7 @@
 //!
 //! RocksDB's write-ahead log is turned off, so a write is durable only after a flush.
 //!
-//! `Database` opens, writes, flushes and compacts the tables, and `TableReader` reads them. The functions at the end
+//! `Database` opens, writes and flushes the tables, and `TableReader` reads them. The functions at the end
 //! convert RocksDB's errors, and decide which of them mean damage.
 
 use std::path::Path;
@@ -22,9 +22,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBPinnableSlice, DBRawIteratorWithThreadMode, FlushOptions, Options, ReadOptions,
-    SnapshotWithThreadMode, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBPinnableSlice, DBRawIteratorWithThreadMode,
+    FlushOptions, Options, ReadOptions, SnapshotWithThreadMode, WriteOptions,
 };
 
 use super::block_cache::BlockCache;
@@ -46,6 +45,8 @@ pub(super) struct Database {
     pub db: DB,
     pub gc: GcState,
     pub block_cache: BlockCache,
+    /// See [`RocksOptions::file_bytes`].
+    pub file_bytes: u64,
     pub empty_ranges: EmptyRanges,
     pub on_corruption: OnceLock<CorruptionHandler>,
     /// The operations in progress, so that the node notices if one hangs.
@@ -116,6 +117,7 @@ impl Database {
             db: open(db_options, options.tables(&block_cache.cache, &gc))?,
             gc,
             block_cache,
+            file_bytes: options.file_bytes,
             failed: OnceLock::new(),
             empty_ranges: EmptyRanges::default(),
             on_corruption: OnceLock::new(),
@@ -262,96 +264,6 @@ impl Database {
             ReadTier::Disk | ReadTier::Bulk => PendingReads(self.pending.get().map(Arc::as_ref)),
         }
     }
-
-    /// Compacts a range of a table, a few files at a time.
-    pub fn compact(&self, name: &str, range: &KeyRange) -> Result<()> {
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let bounds = self.compaction_bounds(name, range)?;
-        let table = self.table(name)?;
-
-        let mut start = range.start.clone();
-        for end in bounds {
-            let part = KeyRange::new(start, Some(end.clone()));
-            self.compact_part(table, &part, &options)?;
-            start = end;
-        }
-        let last_part = KeyRange::new(start, range.end.clone());
-        self.compact_part(table, &last_part, &options)
-    }
-
-    /// Compacts a range in one call.
-    ///
-    /// RocksDB's C interface doesn't return whether the compaction has failed. So this reads RocksDB's count of background
-    /// errors before and after it, and fails if the count has changed.
-    pub fn compact_part(
-        &self,
-        table: &ColumnFamily,
-        range: &KeyRange,
-        options: &CompactOptions,
-    ) -> Result<()> {
-        let failures = || {
-            self.db
-                .property_int_value("rocksdb.background-errors")
-                .map_err(|error| engine_error("compact", &error))
-        };
-        let before = failures()?;
-        self.db
-            .compact_range_cf_opt(table, Some(&range.start), range.end.as_ref(), options);
-        if failures()? == before {
-            return Ok(());
-        }
-        Err(Error::unavailable(format!(
-            "a compaction has failed, and has changed no data: see {} for the cause, and run `kvorum doctor`",
-            self.db.path().join("LOG").display()
-        )))
-    }
-
-    /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction
-    /// can include all files of its range, and then needs space for a copy of them.
-    fn compaction_bounds(&self, table: &str, range: &KeyRange) -> Result<Vec<Bytes>> {
-        const MIN_FILE_BYTES: usize = 1024 * 1024;
-
-        let live_files = self.db.live_files();
-        let mut files = Vec::new();
-        for file in live_files.map_err(|error| engine_error("list the files of", &error))? {
-            if file.column_family_name == table
-                && let Some(start) = file.start_key
-            {
-                files.push(TableFile {
-                    start,
-                    size_bytes: file.size,
-                });
-            }
-        }
-        files.sort_unstable();
-
-        // A part ends when it has the size of three of the largest files.
-        let mut largest_bytes = MIN_FILE_BYTES;
-        for file in &files {
-            largest_bytes = largest_bytes.max(file.size_bytes);
-        }
-        let mut bounds = Vec::new();
-        let mut part_bytes = 0;
-        for file in files {
-            if !range.contains(&file.start) {
-                continue;
-            }
-            if part_bytes >= 3 * largest_bytes {
-                bounds.push(file.start.into());
-                part_bytes = 0;
-            }
-            part_bytes += file.size_bytes;
-        }
-        Ok(bounds)
-    }
-}
-
-/// A file of a table. Files are ordered by their first keys.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct TableFile {
-    start: Vec<u8>,
-    size_bytes: usize,
 }
 
 /// By default, RocksDB counts each comparison of keys in thread-local statistics, which kvorum never reads.

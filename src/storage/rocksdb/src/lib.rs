@@ -31,6 +31,7 @@ mod compaction;
 mod database;
 mod empty_ranges;
 mod manifest;
+mod manual_compaction;
 mod options;
 mod staged_contents;
 mod staged_view;
