@@ -129,7 +129,7 @@ pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()
 }
 
 /// Returns the newest version that an intact identity file has. Fails with `Denied` if it is not supported.
-fn declared_version(
+pub(crate) fn declared_version(
     data_dir: &Path,
     supported: SupportedVersions,
 ) -> Result<Option<ClusterVersion>> {

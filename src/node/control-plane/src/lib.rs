@@ -3,7 +3,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`lifecycle`] | the states of a node, from waiting for its cluster to shutting down; begin here |
-//! | [`identity`], [`store`], [`discarded_writes`] | the files of the data directory |
+//! | [`identity`], [`store`], [`secured`], [`discarded_writes`] | the files of the data directory |
 //! | [`membership`] | founding, finding and joining a cluster, and rebuilding a damaged node |
 //! | [`running_member`] | assembles a member, and starts its tasks |
 //! | [`replica_manager`] | starts and removes the replicas of this node |
@@ -33,5 +33,6 @@ mod prerelease;
 mod replica_manager;
 pub mod replica_problems;
 mod running_member;
+pub mod secured;
 pub mod status;
 pub mod store;

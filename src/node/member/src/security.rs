@@ -14,6 +14,9 @@ use kvorum_platform::AlignedTimer;
 use kvorum_tls::{Acceptor, Connector, NodeNames, TlsFiles};
 use kvorum_types::{Error, Result};
 
+/// The name of the audit log in the data directory.
+pub const DEFAULT_AUDIT_LOG: &str = "audit.log";
+
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATE_WARNING_DAYS: u32 = 14;
@@ -45,7 +48,7 @@ impl NodeSecurity {
         let names = node_names(config, files, Some(advertised))?;
         let acceptor = Acceptor::new(files.clone(), names.clone())?;
         let node_names = names.common_names.clone();
-        let default_path = || config.data_dir.join("audit.log");
+        let default_path = || config.data_dir.join(DEFAULT_AUDIT_LOG);
         let audit = AuditLog::open(config.audit_log.clone().unwrap_or_else(default_path))?;
         Ok(Self {
             acceptor: Some(acceptor),

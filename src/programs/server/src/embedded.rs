@@ -43,9 +43,8 @@ impl Embedded {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the data directory is damaged; `Denied` if this release doesn't support its version;
-    /// `Unavailable` if another process
-    /// uses it or the store does not become ready in time.
+    /// `Corrupt` if the data directory is damaged; `Denied` if this release doesn't support its version, or if it
+    /// belongs to a node with TLS; `Unavailable` if another process uses it or the store does not become ready in time.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self> {
         Self::open_with(NodeConfig::new(path.as_ref())).await
     }

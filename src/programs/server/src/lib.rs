@@ -18,7 +18,7 @@ pub use embedded::Embedded;
 pub use kvorum_control_plane::membership::rebuild::needs_restart;
 #[cfg(feature = "rocksdb")]
 pub use kvorum_control_plane::offline::{
-    DirectoryReport, RangeSource, SurvivingData, check_directory,
+    DirectoryReport, RangeSource, SurvivingData, check_directory, disable_tls,
 };
 pub use kvorum_control_plane::replica_problems::node_down;
 pub use kvorum_member::config::{ChangelogRetention, NodeConfig};

@@ -12,7 +12,7 @@ use crate::http::NodeHandle;
 use kvorum_client::Client;
 use kvorum_control_plane::lifecycle::{DiagnosticsSource, NodeLifecycle};
 use kvorum_control_plane::membership::rebuild;
-use kvorum_control_plane::{consumer_lag, identity, store};
+use kvorum_control_plane::{consumer_lag, identity, secured, store};
 use kvorum_gateway::{ConnectionLimiter, FileBudget, GatewayNode, PortSettings};
 use kvorum_grpc::GatewayHost;
 use kvorum_member::config::NodeConfig;
@@ -51,7 +51,8 @@ impl Node {
     /// `Corrupt` if the data directory is damaged or incomplete; `Invalid` for an
     /// invalid address, an unusable certificate, a public address without TLS, or if a cluster of several nodes would have
     /// one without [`NodeConfig::join`]; `Unavailable` if another process uses the directory or the port; `Denied` if the
-    /// version of the directory is not one of [`NodeConfig::supported_versions`].
+    /// version of the directory is not one of [`NodeConfig::supported_versions`], or if it has been used with TLS and
+    /// [`NodeConfig::tls`] is not set.
     pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             // Bind all ports first, so that a wrong address leaves the data directory unchanged.
@@ -68,6 +69,7 @@ impl Node {
 
             // Open the store, and start the member if the node belongs to a cluster.
             let files = FileBudget::raise_limit();
+            secured::check_start(&config)?;
             rebuild::prepare_directory(&mut config)?;
             let core = open(config, advertised, files).await?;
 
@@ -177,10 +179,14 @@ pub(crate) async fn open(
 ) -> Result<Arc<NodeLifecycle>> {
     check_memory_mib(config.memory_mib)?;
     identity::check_version(&config.data_dir, config.supported_versions())?;
+    secured::check_start(&config)?;
     kvorum_member::disk_space::free_space_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir, config.supported_versions())
         .map_err(|error| store::with_advice(&config.data_dir, error))?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;
+    if security.uses_tls() {
+        secured::set_requires_tls(&config.data_dir, true)?;
+    }
     let own = NodeRecord {
         id: NodeId(0),
         store: identity.store_id,

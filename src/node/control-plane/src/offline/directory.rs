@@ -35,6 +35,16 @@ fn is_data_directory(path: &Path) -> Result<bool> {
     Ok(path.is_dir() && identity::read(path, SupportedVersions::ALL)?.is_some())
 }
 
+/// Allows a stopped node to start without TLS, until its next start with TLS.
+///
+/// # Errors
+///
+/// `Invalid` if `path` is not a data directory; `Unavailable` if its node is running, or if it is not writable.
+pub fn disable_tls(path: &Path) -> Result<()> {
+    let directory = OfflineDirectory::lock(path)?;
+    crate::secured::set_requires_tls(&directory.path, false)
+}
+
 /// A data directory. No other process can start a node on it until this value is dropped.
 pub struct OfflineDirectory {
     pub path: PathBuf,

@@ -99,6 +99,10 @@ impl SurvivingData {
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
 
+        if self.requires_tls {
+            crate::secured::set_requires_tls(target, true)?;
+        }
+
         // Only the identity makes the directory usable.
         let identity = Identity {
             store_id: StoreId(rand::random()),

@@ -128,6 +128,8 @@ pub struct SurvivingData {
     pub cluster: ClusterId,
     /// The newest cluster version that one of the nodes has stored.
     pub version: ClusterVersion,
+    /// Whether one of the nodes needs TLS to start.
+    pub requires_tls: bool,
     /// All ranges of internal keys, in order. A range without a source is lost.
     pub ranges: Vec<(KeyRange, Option<RangeSource>)>,
     /// The ranges of internal keys that are left out, because table files are damaged. In order.
@@ -170,10 +172,16 @@ impl SurvivingData {
             )));
         }
 
+        let mut requires_tls = false;
+        for node in &nodes {
+            requires_tls |= crate::secured::requires_tls(&node.directory.path)?;
+        }
+
         let versions = nodes.iter().map(|node| node.version);
         let mut data = Self {
             cluster,
             version: versions.fold(first.version, Ord::max),
+            requires_tls,
             ranges: choose_sources(&nodes, trusted),
             unreadable: Vec::new(),
             committed_txns: 0,

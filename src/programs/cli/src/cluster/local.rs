@@ -67,8 +67,8 @@ pub struct Args {
     /// A file with sample keys, one per line. Each shard of a new cluster gets about the same number of them.
     #[arg(long, value_name = "FILE")]
     sample_keys: Option<PathBuf>,
-    /// Use TLS, and check users. Missing certificates are created in DIR/certs. Ignored if the directory already has a
-    /// cluster.
+    /// Use TLS, and check users. Missing certificates are created in DIR/certs. A cluster that has used TLS always
+    /// uses it.
     #[arg(long)]
     tls: bool,
     /// Also serve etcd's v3 API on each node.
@@ -124,7 +124,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let stop = serve::stop_on_signals()?;
 
     // The command connects as root if the cluster uses TLS.
-    if args.tls && existing.is_none() {
+    if args.tls {
         cert::create_for_local_cluster(&dir.join(CERTIFICATES))?;
     }
     let certificates = certificates_in(&dir);

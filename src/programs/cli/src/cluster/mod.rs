@@ -3,6 +3,7 @@
 pub mod checksum;
 pub mod compact;
 mod copies;
+pub mod disable_tls;
 pub mod init;
 pub mod local;
 pub mod placement;
@@ -41,6 +42,8 @@ pub enum Command {
     MarkLost(placement::NodeArgs),
     /// Create a working cluster from the data directories that have survived the loss of a majority.
     Recover(recover::Args),
+    /// Allow a stopped node that has run with TLS to start without it, and so without checking users.
+    DisableTls(disable_tls::Args),
     /// Move a replica of a shard to another node.
     Move(shards::MoveArgs),
     /// Split a shard in two. Busy shards are split automatically.
@@ -69,6 +72,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Decommission(args) => placement::decommission(context, args).await,
         Command::MarkLost(args) => placement::set_state(context, &args, NodeState::Lost).await,
         Command::Recover(args) => recover::run(context, &args),
+        Command::DisableTls(args) => disable_tls::run(context, &args),
         Command::Move(args) => shards::move_replica(context, args).await,
         Command::Split(args) => shards::split(context, args).await,
         Command::Merge(args) => shards::merge(context, args).await,

@@ -84,8 +84,13 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
 
     let cluster = cluster?.to_string();
     let target = target.display().to_string();
+    let tls = if data.requires_tls {
+        " and the TLS options"
+    } else {
+        ""
+    };
     let text = format!(
-        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target} --join ADDRESSES`, and let empty nodes join it"
+        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target} --join ADDRESSES`{tls}, and let empty nodes join it"
     );
     context.finish(text, json!({ "cluster_id": cluster, "data": target }))
 }

@@ -43,7 +43,8 @@ Examples:
                                                     add a node to a running cluster without TLS
 
 With TLS, the node also checks users and their permissions, and keeps an audit log. Without TLS, it listens only on \
-loopback addresses, unless you add --insecure.
+loopback addresses, unless you add --insecure. A node that has run with TLS doesn't start without it: see \
+`kvorum cluster disable-tls`.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, rejoin, \
@@ -159,7 +160,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_MAX_CLUSTER_VERSION", value_name = "N")]
     max_cluster_version: Option<u32>,
     /// Allow the node to listen without TLS on addresses that other machines can reach. Everyone who can reach the
-    /// node can then read, change and delete all data.
+    /// node can then read, change and delete all data. This doesn't let a node that has run with TLS start without it.
     #[arg(long, env = "KVORUM_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     insecure: bool,
     /// The common names in the certificates of the other nodes. These certificates may do everything. The name
