@@ -65,12 +65,13 @@ fn the_version_names_the_commit_and_the_features() {
     );
 }
 
-const COMMANDS: [&str; 25] = [
+const COMMANDS: [&str; 26] = [
     "backup",
     "cert",
     "user",
     "role",
     "login",
+    "logout",
     "serve",
     "cluster",
     "status",

@@ -44,6 +44,7 @@ def write(node):
     node.run("index create broken --prefix plain --kind value --on $.field --wait")
     node.run("user create ada --password-stdin --grant read:keys:item/", stdin=PASSWORD)
     node.run("user set-quota ada --requests-per-s 1234")
+    notes |= write_used_name(node)
     notes |= write_unsuitable_row(node)
     write_sagas(node)
     notes["cursor"] = consume(node)[-1]["cursor"]
@@ -239,7 +240,15 @@ def use_etcd(node, notes):
     node.run("get etcd/key", exit_code=1)
 
 
-def use_access(node):
+def write_used_name(node):
+    """Creates a user with the name of a dropped one."""
+    node.run("user create alex --no-password")
+    node.run("user drop alex")
+    node.run("user create alex --password-stdin --role ada", stdin=PASSWORD)
+    return {"used_name": "alex"}
+
+
+def use_access(node, notes):
     """Starts the stopped node with TLS, without which it doesn't check users."""
     node.run("cert create-ca")
     node.run("cert create-node 127.0.0.1 --name node")
@@ -247,3 +256,7 @@ def use_access(node):
     node.start("--tls-cert certs/node.crt --tls-key certs/node.key")
     node.expect_text("--user ada get item/1", "Lamp")
     node.run("--user ada get plain", exit_code=7)
+    if name := notes.get("used_name"):
+        node.expect_text(f"--user {name} get item/1", "Lamp")
+        node.run(f"cert create-client {name}")
+        node.run(f"--tls-cert certs/{name}.crt --tls-key certs/{name}.key get item/1", exit_code=7)

@@ -67,7 +67,7 @@ def use(node, archive, is_restore):
     features.use(node, notes)
     asyncio.run(asyncio.wait_for(workflows.use(node, notes), TIMEOUT_S))
     node.stop()
-    features.use_access(node)
+    features.use_access(node, notes)
     expect([line for line in node.log().splitlines() if " ERROR " in line or "can't be decoded" in line], [])
 
 

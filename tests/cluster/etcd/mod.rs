@@ -12,7 +12,7 @@ mod long_running;
 mod operations;
 mod presence;
 mod reads;
-mod security;
+pub mod security;
 mod snapshots;
 mod transactions;
 mod watches;

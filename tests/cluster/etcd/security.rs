@@ -62,7 +62,7 @@ async fn channel(cluster: &SecureCluster) -> Channel {
     tls_channel(&cluster.nodes[0].etcd, cluster.certificates.only_ca()).await
 }
 
-fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
+pub fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request
         .metadata_mut()
@@ -98,7 +98,7 @@ async fn send(
     }
 }
 
-fn watch_request() -> pb::WatchRequest {
+pub fn watch_request() -> pb::WatchRequest {
     let create = pb::WatchCreateRequest {
         key: "app/key".into(),
         ..Default::default()

@@ -273,7 +273,10 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
     }
     assert_eq!(
         untested,
-        [("POST /api/v1/login".to_owned(), CallRoute::LOGIN)]
+        [
+            ("POST /api/v1/login".to_owned(), CallRoute::LOGIN),
+            ("POST /api/v1/logout".to_owned(), CallRoute::LOGOUT)
+        ]
     );
 
     // The login page must be available without credentials.

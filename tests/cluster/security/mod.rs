@@ -2,6 +2,7 @@
 
 mod certificates;
 mod console;
+mod ended_access;
 mod isolation;
 mod outages;
 mod proxy;

@@ -262,6 +262,14 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 
+    // A logout needs credentials, but no grant.
+    let logout = methods.remove("Access/Logout").expect("the method exists");
+    let reply = send(&anonymous, &logout, Default::default()).await;
+    assert_eq!(
+        reply.err().map(|status| status.code()),
+        Some(Code::Unauthenticated)
+    );
+
     // The credentials of a login are in its request.
     let login = methods.remove("Access/Login").expect("the method exists");
     cluster.create_user("without-grants", "");

@@ -124,7 +124,7 @@ pub(crate) struct FileContents {
     key: Vec<u8>,
 }
 
-fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
+pub(crate) fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     match CertificateDer::pem_slice_iter(content).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if chain.is_empty() => {
             Err(unusable(path, "it contains no certificate in PEM format"))

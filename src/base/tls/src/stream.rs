@@ -22,7 +22,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct RemotePeer {
     addr: SocketAddr,
-    certificate_name: OnceLock<String>,
+    certificate: OnceLock<CertificateInfo>,
 }
 
 impl RemotePeer {
@@ -31,9 +31,9 @@ impl RemotePeer {
         self.addr
     }
 
-    /// The common name in the verified client certificate. `None` if the client has not sent a certificate.
-    pub fn certificate_name(&self) -> Option<&str> {
-        self.certificate_name.get().map(String::as_str)
+    /// The verified client certificate. `None` if the client has not sent one.
+    pub fn certificate(&self) -> Option<&CertificateInfo> {
+        self.certificate.get()
     }
 }
 
@@ -70,7 +70,7 @@ impl ServerStream {
     ) -> Self {
         let peer = Arc::new(RemotePeer {
             addr,
-            certificate_name: OnceLock::new(),
+            certificate: OnceLock::new(),
         });
         let phase = match acceptor {
             None => StreamPhase::Open(OpenSocket {
@@ -131,14 +131,13 @@ async fn handshake(
     let stream =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await??;
 
-    // If the client has sent a certificate, record its name, and watch its validity.
+    // If the client has sent a certificate, record it, and watch its validity.
     let (_, session) = stream.get_ref();
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
     let mut invalidated = None;
     if let Some(certificate) = chain.first() {
-        let CertificateInfo { name, expires } =
-            CertificateInfo::parse(certificate).map_err(io::Error::other)?;
-        peer.certificate_name.get_or_init(|| name);
+        let certificate = CertificateInfo::parse(certificate).map_err(io::Error::other)?;
+        let expires = peer.certificate.get_or_init(|| certificate).expires;
         invalidated = Some(acceptor.until_invalid(chain, expires, reloaded).boxed());
     }
 

@@ -7005,13 +7005,17 @@ pub struct LoginRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct LoginReply {
-    /// The token is valid on all nodes until it expires, or until the user's password is changed.
+    /// The token is valid on all nodes until it expires or is revoked, or until the user's password is changed.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
     /// How long the token is valid, in seconds.
     #[prost(uint32, tag = "2")]
     pub lifetime_s: u32,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogoutRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogoutReply {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetCallerRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7048,6 +7052,18 @@ pub struct Quota {
     #[prost(uint32, optional, tag = "3")]
     pub memory_mib: ::core::option::Option<u32>,
 }
+/// Which of the valid certificates with a user's name authenticate this user. By default, all do, unless an earlier user
+/// with this name was dropped. Then none does.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptedCertificates {
+    /// If true, all are accepted, and `keys` must be empty.
+    #[prost(bool, tag = "1")]
+    pub any: bool,
+    /// The public keys of the accepted certificates. Each is the SHA-256 hash of a `SubjectPublicKeyInfo` in DER format,
+    /// in hexadecimal.
+    #[prost(string, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
     #[prost(string, tag = "1")]
@@ -7059,6 +7075,8 @@ pub struct User {
     pub has_password: bool,
     #[prost(message, optional, tag = "4")]
     pub quota: ::core::option::Option<Quota>,
+    #[prost(message, optional, tag = "5")]
+    pub certificates: ::core::option::Option<AcceptedCertificates>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Role {
@@ -7084,7 +7102,7 @@ pub struct ChangeAccessRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(
         oneof = "change_access_request::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub what: ::core::option::Option<change_access_request::What>,
 }
@@ -7120,6 +7138,9 @@ pub mod change_access_request {
         /// Removes the role's grant with this scope and target. The level is ignored.
         #[prost(message, tag = "11")]
         Revoke(super::Grant),
+        /// Replaces the certificates that authenticate the user.
+        #[prost(message, tag = "12")]
+        SetCertificates(super::AcceptedCertificates),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7245,6 +7266,26 @@ pub mod access_client {
             let path = http::uri::PathAndQuery::from_static("/kvorum.v1.Access/Login");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kvorum.v1.Access", "Login"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Revokes the token with which it is called. After the reply, no node accepts this token. The user's other tokens
+        /// stay valid. Needs no permission.
+        pub async fn logout(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogoutRequest>,
+        ) -> std::result::Result<tonic::Response<super::LogoutReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kvorum.v1.Access/Logout");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kvorum.v1.Access", "Logout"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the caller's name and permissions.

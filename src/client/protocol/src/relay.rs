@@ -6,3 +6,6 @@ pub const NODE_HEADER: &str = "kvorum-node";
 pub const RELAYED_HEADER: &str = "kvorum-relayed";
 /// In a relayed request: the name of the caller. Ignored unless the connection has the certificate of a node.
 pub const CALLER_HEADER: &str = "kvorum-caller";
+/// In a relayed request: the SHA-256 hash of the key in the caller's certificate, in hexadecimal. Ignored like
+/// [`CALLER_HEADER`].
+pub const CALLER_KEY_HEADER: &str = "kvorum-caller-key";

@@ -142,7 +142,7 @@ async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
         .or_status()?
         .leases;
     // The list has the lease without its keys, or is empty if the lease doesn't exist. Then there is nothing to check.
-    let user = &call.admitted.user.name;
+    let user = &call.admitted.user.account;
     if leases.iter().all(|lease| lease.owner == *user) {
         return Ok(());
     }

@@ -180,7 +180,7 @@ struct LessorCall<'a> {
     term: Arc<LessorTerm>,
     rows: &'a LeaseRows<'a>,
     id: u64,
-    /// The name of the caller. Empty if the caller may use all leases, as an administrator may.
+    /// The account of the caller. Empty if the caller may use all leases, as an administrator may.
     user: &'a str,
 }
 

@@ -107,7 +107,7 @@ impl Feature for LeaseFeature {
                 return check.any_in(AccessLevel::Read, GrantScope::Keys);
             };
             // The lessor checks that the lease belongs to this user.
-            request.user = check.user.name.clone();
+            request.user = check.user.account.clone();
             if matches!(request.what, Some(What::Revoke(_))) {
                 request.revoke_ranges = check
                     .user

@@ -12,10 +12,14 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod grant;
+mod identity;
+mod logouts;
 mod permissions;
 mod rules;
 
 pub use grant::{AccessLevel, Grant, GrantScope};
+pub use identity::{AcceptedCertificates, KeyFingerprint, UserIdentity, name_of_account};
+pub use logouts::{Logout, RevokedTokens, TokenId};
 pub use permissions::Permissions;
 pub use rules::{
     AccessChange, AccessRules, NODE_USER, NameCollisions, ROOT_USER, TokenKey, UserQuota,

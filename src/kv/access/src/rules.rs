@@ -5,16 +5,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::grant::Grant;
+use super::identity::{AcceptedCertificates, DroppedNames, UserIdentity};
+use super::logouts::{Logout, MAX_LOGOUTS_PER_USER, RevokedTokens};
 use super::permissions::Permissions;
-use kvorum_types::{Error, Result, codec, limits};
+use kvorum_types::codec::{self, Replaces};
+use kvorum_types::{Error, Result, limits};
 
 /// The built-in user who may do everything. This user can authenticate only with a certificate.
 pub const ROOT_USER: &str = "root";
 /// The common name in the certificates of nodes.
 pub const NODE_USER: &str = "node";
 
-/// The maximum size of the encoded record.
+/// The maximum encoded size of all users and roles.
 const MAX_RULES_BYTES: usize = limits::MAX_VALUE_BYTES / 2;
+/// The maximum encoded size of all revoked tokens. The rest of the record has space for the names of dropped users.
+const MAX_LOGOUTS_BYTES: usize = limits::MAX_VALUE_BYTES / 4;
 /// The number of changes whose ids are kept, to recognise retries.
 const REMEMBERED_CHANGES: usize = 64;
 
@@ -50,6 +55,7 @@ pub struct UserRecord {
 pub enum AccessChange {
     /// Creates a user. All roles must exist.
     CreateUser(UserRecord),
+    /// Deletes a user in cluster version 2, which has no record of dropped names.
     DropUser,
     /// Replaces the password hash and the token key of a user.
     SetPassword(Option<String>, TokenKey),
@@ -74,12 +80,17 @@ pub enum AccessChange {
     Revoke(Grant),
     /// Creates a user, and gives it a new role with the same name and these grants.
     CreateUserWithRole(UserRecord, Vec<Grant>),
+    /// Deletes a user, and remembers its name. This variant and the following ones need cluster version 3.
+    RetireUser,
+    SetCertificates(AcceptedCertificates),
+    /// Revokes a token of a user. This never fails.
+    LogOut(Logout),
 }
 
 /// The names that both a cluster and a restored backup use.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NameCollisions {
-    /// The users of the backup that were not restored.
+    /// The users of the backup that were not restored, because the cluster has or has dropped users with their names.
     pub kept_users: Vec<String>,
     /// The new names of the backup's roles, by their old names.
     pub renamed_roles: BTreeMap<String, String>,
@@ -93,9 +104,46 @@ pub struct AccessRules {
     /// The grants of each role, by the name of the role.
     pub roles: BTreeMap<String, Vec<Grant>>,
     recent_changes: VecDeque<u128>,
+    /// By the name of the user. A missing entry stands for the default.
+    identities: BTreeMap<String, UserIdentity>,
+    /// By the name of the user. Only tokens with the user's current key are listed.
+    logouts: BTreeMap<String, RevokedTokens>,
+    dropped: DroppedNames,
 }
 
-kvorum_types::stored!(AccessRules);
+/// The format of [`AccessRules`] up to cluster version 2.
+#[derive(Serialize, Deserialize)]
+struct AccessRulesV1 {
+    users: BTreeMap<String, UserRecord>,
+    roles: BTreeMap<String, Vec<Grant>>,
+    recent_changes: VecDeque<u128>,
+}
+
+kvorum_types::stored!(AccessRules from AccessRulesV1, AccessRulesV1);
+
+impl From<AccessRulesV1> for AccessRules {
+    fn from(old: AccessRulesV1) -> Self {
+        Self {
+            users: old.users,
+            roles: old.roles,
+            recent_changes: old.recent_changes,
+            ..Self::default()
+        }
+    }
+}
+
+impl Replaces<AccessRulesV1> for AccessRules {
+    fn to_previous(&self) -> Option<AccessRulesV1> {
+        let fits = self.identities.is_empty()
+            && self.logouts.is_empty()
+            && self.dropped == DroppedNames::default();
+        fits.then(|| AccessRulesV1 {
+            users: self.users.clone(),
+            roles: self.roles.clone(),
+            recent_changes: self.recent_changes.clone(),
+        })
+    }
+}
 
 impl AccessRules {
     /// Applies a change to the user or role `name`. If a recent change had the same `id`, this is a retry, and has no
@@ -108,14 +156,20 @@ impl AccessRules {
         if self.recent_changes.contains(&id) {
             return Ok(self);
         }
-        self.change(name, change)?;
+        // A logout is idempotent. Its id is not kept, so that users can't displace the ids of administrators.
+        let is_logout = matches!(change, AccessChange::LogOut(_));
+        self.change(id, name, change)?;
+        if is_logout {
+            return Ok(self);
+        }
         self.recent_changes.truncate(REMEMBERED_CHANGES - 1);
         self.recent_changes.push_front(id);
         self.check_size()
     }
 
-    /// Adds the users and roles of a backup. Nobody gains a permission: an existing user stays unchanged, and a role
-    /// gets another name if an existing role has its name, but other grants.
+    /// Adds the users and roles of a backup. Nobody gains a permission: an existing user keeps its record, a dropped one
+    /// is not restored, and a role gets another name if an existing role has its name, but other grants. Certificates that
+    /// the backup refuses stay refused.
     ///
     /// # Errors
     ///
@@ -136,10 +190,27 @@ impl AccessRules {
                 .iter()
                 .map(|role| collisions.renamed_roles.get(role).unwrap_or(role).clone())
                 .collect();
-            if self.users.contains_key(&name) {
-                collisions.kept_users.push(name.clone());
+            if self.users.contains_key(&name) || self.dropped.names.contains(&name) {
+                collisions.kept_users.push(name);
+            } else {
+                self.users.insert(name, user);
             }
-            self.users.entry(name).or_insert(user);
+        }
+
+        // The logouts of the backup are not needed, because its users have new token keys.
+        for (name, identity) in restored.identities {
+            if self.users.contains_key(&name) {
+                self.identities.entry(name).or_insert(identity);
+            }
+        }
+        self.dropped.is_incomplete |= restored.dropped.is_incomplete;
+        for name in restored.dropped.names {
+            if self.users.contains_key(&name) {
+                let successor = UserIdentity::successor(1);
+                self.identities.entry(name).or_insert(successor);
+            } else {
+                self.dropped.insert(name);
+            }
         }
         Ok((self.check_size()?, collisions))
     }
@@ -163,7 +234,7 @@ impl AccessRules {
     }
 
     fn check_size(self) -> Result<Self> {
-        let size_bytes = codec::encode::<Self>(&self).len();
+        let size_bytes = codec::encode_message(&(&self.users, &self.roles, &self.identities)).len();
         if size_bytes > MAX_RULES_BYTES {
             return Err(Error::invalid(format!(
                 "all users and roles together would have {size_bytes} bytes, but the limit is {MAX_RULES_BYTES}. \
@@ -173,24 +244,34 @@ impl AccessRules {
         Ok(self)
     }
 
-    fn change(&mut self, name: &str, change: AccessChange) -> Result<()> {
+    fn change(&mut self, id: u128, name: &str, change: AccessChange) -> Result<()> {
         match change {
-            AccessChange::CreateUser(user) => self.create_user(name, user)?,
+            AccessChange::CreateUser(user) => self.create_user(id, name, user)?,
             AccessChange::CreateUserWithRole(user, grants) => {
-                self.create_user(name, user)?;
+                self.create_user(id, name, user)?;
                 check_new("role", name, &self.roles)?;
                 self.roles.insert(name.to_owned(), grants);
                 self.user_mut(name)?.roles.insert(name.to_owned());
             }
-            AccessChange::DropUser => {
+            AccessChange::DropUser | AccessChange::RetireUser => {
                 self.users
                     .remove(name)
                     .ok_or_else(|| missing("user", name))?;
+                self.logouts.remove(name);
+                let had_identity = self.identities.remove(name).is_some();
+                if had_identity || change == AccessChange::RetireUser {
+                    self.dropped.insert(name.to_owned());
+                }
             }
+            AccessChange::SetCertificates(certificates) => {
+                self.user_mut(name)?;
+                let identity = self.identities.entry(name.to_owned()).or_default();
+                identity.certificates = certificates;
+            }
+            AccessChange::LogOut(logout) => self.log_out(name, &logout),
             AccessChange::SetPassword(hash, key) => {
-                let user = self.user_mut(name)?;
-                user.password_hash = hash;
-                user.token_key = key;
+                self.user_mut(name)?.password_hash = hash;
+                self.replace_token_key(name, key);
             }
             AccessChange::AddRole(role) => {
                 self.check_role_exists(&role)?;
@@ -244,7 +325,7 @@ impl AccessRules {
         Ok(())
     }
 
-    fn create_user(&mut self, name: &str, user: UserRecord) -> Result<()> {
+    fn create_user(&mut self, id: u128, name: &str, user: UserRecord) -> Result<()> {
         check_user_name(name)?;
         if name == ROOT_USER {
             return Err(Error::invalid(
@@ -256,7 +337,43 @@ impl AccessRules {
             self.check_role_exists(role)?;
         }
         self.users.insert(name.to_owned(), user);
+        if self.dropped.take(name) {
+            // The ids of changes are random.
+            let identity = UserIdentity::successor(id as u32);
+            self.identities.insert(name.to_owned(), identity);
+        }
         Ok(())
+    }
+
+    /// Revokes a token. If there is no space for that, the user with the most revoked tokens gets a new key, which ends all
+    /// its sessions.
+    fn log_out(&mut self, name: &str, logout: &Logout) {
+        // A token with an earlier key is already invalid.
+        if self.users.get(name).map(|user| user.token_key) != Some(logout.key) {
+            return;
+        }
+        for tokens in self.logouts.values_mut() {
+            tokens.forget_expired(logout.now_unix_s);
+        }
+        let tokens = self.logouts.entry(name.to_owned()).or_default();
+        tokens.insert(logout.token);
+
+        if tokens.count() > MAX_LOGOUTS_PER_USER {
+            self.replace_token_key(name, logout.spare_key);
+        } else if codec::encode_message(&self.logouts).len() > MAX_LOGOUTS_BYTES {
+            // The largest entry has at least the size that this logout has added.
+            let entries = self.logouts.iter();
+            let largest = entries.max_by_key(|entry| codec::encode_message(entry).len());
+            let largest = largest.expect("a token was just added").0.clone();
+            self.replace_token_key(&largest, logout.spare_key);
+        }
+    }
+
+    fn replace_token_key(&mut self, name: &str, key: TokenKey) {
+        if let Some(user) = self.users.get_mut(name) {
+            user.token_key = key;
+        }
+        self.logouts.remove(name);
     }
 
     /// Removes the grants for the same objects as `grant`. Returns whether there were any.
@@ -291,6 +408,14 @@ impl AccessRules {
         self.roles
             .get_mut(name)
             .ok_or_else(|| missing("role", name))
+    }
+
+    pub fn identity(&self, user: &str) -> UserIdentity {
+        self.identities.get(user).cloned().unwrap_or_default()
+    }
+
+    pub fn revoked_tokens(&self, user: &str) -> RevokedTokens {
+        self.logouts.get(user).cloned().unwrap_or_default()
     }
 
     /// Combines the grants of a user's roles.
@@ -351,107 +476,4 @@ fn missing(kind: &str, name: &str) -> Error {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{AccessLevel, GrantScope};
-
-    fn keys(level: AccessLevel, prefix: &[u8]) -> Grant {
-        Grant {
-            level,
-            scope: GrantScope::Keys,
-            target: prefix.to_vec().into(),
-        }
-    }
-
-    fn with_ada() -> AccessRules {
-        let ada = UserRecord {
-            roles: ["shop".to_owned()].into(),
-            ..UserRecord::default()
-        };
-        let changes = [
-            ("shop", AccessChange::CreateRole),
-            (
-                "shop",
-                AccessChange::Grant(keys(AccessLevel::Write, b"order/")),
-            ),
-            ("ada", AccessChange::CreateUser(ada)),
-        ];
-        let numbered = (1..).zip(changes);
-        numbered.fold(AccessRules::default(), |rules, (id, (name, change))| {
-            rules.apply(id, name, change).unwrap()
-        })
-    }
-
-    fn may_write(rules: &AccessRules) -> bool {
-        rules
-            .permissions(&rules.users["ada"])
-            .allows_key(AccessLevel::Write, b"order/1")
-    }
-
-    #[test]
-    fn a_new_role_with_the_name_of_a_dropped_one_does_not_get_its_users() {
-        let rules = with_ada();
-        assert!(may_write(&rules));
-        let rules = rules.apply(4, "shop", AccessChange::DropRole).unwrap();
-        let rules = rules.apply(5, "shop", AccessChange::CreateRole).unwrap();
-        assert!(!may_write(
-            &rules
-                .apply(
-                    6,
-                    "shop",
-                    AccessChange::Grant(keys(AccessLevel::Write, b""))
-                )
-                .unwrap()
-        ));
-    }
-
-    #[test]
-    fn a_grant_replaces_the_level_but_a_late_retry_does_not() {
-        let rules = with_ada()
-            .apply(
-                4,
-                "shop",
-                AccessChange::Grant(keys(AccessLevel::Read, b"order/")),
-            )
-            .unwrap();
-        assert!(!may_write(&rules));
-        let retry = AccessChange::Grant(keys(AccessLevel::Write, b"order/"));
-        assert!(!may_write(&rules.apply(2, "shop", retry).unwrap()));
-    }
-
-    #[test]
-    fn impossible_changes_are_rejected() {
-        let create = || AccessChange::CreateUser(UserRecord::default());
-        for (name, change, reason) in [
-            ("root", create(), "built in"),
-            ("node", create(), "reserved"),
-            ("ada l", create(), "not a valid user name"),
-            ("ada", create(), "already exists"),
-            (
-                "shop",
-                AccessChange::CreateUserWithRole(UserRecord::default(), Vec::new()),
-                "already exists",
-            ),
-            ("bob", AccessChange::DropUser, "no user"),
-            ("ada", AccessChange::AddRole("bank".into()), "no role"),
-            (
-                "ada",
-                AccessChange::RemoveRole("bank".into()),
-                "does not have",
-            ),
-            (
-                "shop",
-                AccessChange::Revoke(keys(AccessLevel::Read, b"order")),
-                "no grant",
-            ),
-            (
-                "shop",
-                AccessChange::Grant(keys(AccessLevel::Read, &[0; MAX_RULES_BYTES])),
-                "limit",
-            ),
-        ] {
-            let error = with_ada().apply(9, name, change).expect_err(reason);
-            assert!(error.message.contains(reason), "{error}");
-        }
-    }
-}
+mod tests;

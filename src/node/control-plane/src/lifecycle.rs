@@ -35,10 +35,13 @@ use kvorum_memory::MemoryLimit;
 use kvorum_multiraft::{self as raft};
 use kvorum_platform::task;
 use kvorum_protocol::{convert, internal::v1 as internal, v1};
-use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeRecord, Result};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// For this time after it has joined, a node expects that the version of its cluster is about to be raised.
+const FIRST_RAISE_TIMEOUT: Duration = Duration::from_secs(8);
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the metrics and the log of the process. The argument is the current status of the node.
 pub type DiagnosticsSource =
@@ -52,6 +55,10 @@ pub struct NodeLifecycle {
     store: OpenStore,
     /// Empty until the node joins a cluster.
     membership: OnceLock<Membership>,
+    /// Empty if the node was already a member at its start.
+    joined_at: OnceLock<Instant>,
+    /// Set once the cluster has the newest version that this node supports.
+    final_version: OnceLock<ClusterVersion>,
     /// The registry record of this node, always with the ID 0. [`record`](Self::record) returns it with the
     /// assigned ID.
     own: NodeRecord,
@@ -91,6 +98,8 @@ impl NodeLifecycle {
             security,
             store,
             membership: identity.membership.map(OnceLock::from).unwrap_or_default(),
+            joined_at: OnceLock::new(),
+            final_version: OnceLock::new(),
             own,
             member: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::new(()),
@@ -153,9 +162,33 @@ impl NodeLifecycle {
         self.running()?.compact(shard).await
     }
 
-    /// Like [`client`](Self::client), but with the permissions of a user.
-    pub async fn client_of(&self, user: &str) -> Result<Client> {
-        self.running()?.delegated_clients.get(user).await
+    /// Like [`client`](Self::client), but with the permissions of the user with this account.
+    pub async fn client_of(&self, account: &str) -> Result<Client> {
+        self.running()?.delegated_clients.get(account).await
+    }
+
+    /// Returns the cluster version. If this node supports a newer one, waits up to `timeout` for the cluster to reach
+    /// it. A new cluster begins with the oldest version, so a node that has just joined may wait longer.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the leader of the system shard doesn't reply.
+    pub async fn cluster_version(&self, timeout: Duration) -> Result<ClusterVersion> {
+        let deadline = Instant::now() + timeout;
+        let is_recent = |joined_at: &Instant| joined_at.elapsed() < FIRST_RAISE_TIMEOUT;
+        loop {
+            if let Some(version) = self.final_version.get() {
+                return Ok(*version);
+            }
+            let version = self.client().await?.connection().cluster_version().await?;
+            if version >= self.config.supported_versions().max {
+                return Ok(*self.final_version.get_or_init(|| version));
+            }
+            if Instant::now() >= deadline && !self.joined_at.get().is_some_and(is_recent) {
+                return Ok(version);
+            }
+            tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns a client that calls this node without a network connection. If another node leads the

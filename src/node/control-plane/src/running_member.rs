@@ -63,6 +63,7 @@ pub struct RunningMember {
     pub member: Arc<Member>,
     oracle: Arc<OracleClient>,
     rows: Arc<InternalRows>,
+    rules_writer: Arc<access::RulesWriter>,
     replicas: Arc<ReplicaManager>,
     placement: Arc<Placement>,
     compactor: Arc<Compactor>,
@@ -144,6 +145,7 @@ impl RunningMember {
         let running = Self {
             member,
             oracle,
+            rules_writer: access::RulesWriter::new(rows.clone()),
             rows,
             replicas,
             placement,
@@ -321,7 +323,11 @@ impl RunningMember {
             closed_timestamp_updates::answer,
         );
         handlers.add(access::GET_RULES, &self.rows, access::answer_get);
-        handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);
+        handlers.add(
+            access::CHANGE_RULES,
+            &self.rules_writer,
+            access::RulesWriter::answer,
+        );
         handlers.add(disk_monitor::CALL, &member.disk, disk_monitor::answer);
         handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
         handlers.add(clocks::CALL, &member.clocks, clocks::PeerClocks::answer);

@@ -23,15 +23,17 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
-use crate::caller::{Caller, Principal, UserPermissions};
+use crate::caller::{Caller, Credential, Principal, UserPermissions};
 use crate::connection_info::ConnectionInfo;
 use crate::overload::{CallClass, CallLimits, QuotaPermit};
 use crate::responses::InFlightResponses;
 use crate::route::{AccessPolicy, CallRoute, CredentialProblem, Rejection, RulesFreshness};
+use kvorum_access::KeyFingerprint;
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
-use kvorum_protocol::relay::{CALLER_HEADER, RELAYED_HEADER};
+use kvorum_protocol::relay::{CALLER_HEADER, CALLER_KEY_HEADER, RELAYED_HEADER};
 use kvorum_protocol::v1;
+use kvorum_tls::CertificateInfo;
 use kvorum_types::{ClusterId, Error, ErrorKind, Result};
 
 /// The memory for a call in addition to its messages: its task, its headers and the buffers of its codec.
@@ -75,8 +77,8 @@ pub trait GatewayNode: Send + Sync + 'static {
 
     /// Returns a client that may do everything.
     fn client(&self) -> BoxFuture<'_, Result<Client>>;
-    /// Returns a client with the permissions of a user.
-    fn client_of<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<Client>>;
+    /// Returns a client with the permissions of the user with this account.
+    fn client_of<'a>(&'a self, account: &'a str) -> BoxFuture<'a, Result<Client>>;
 
     /// Verifies a password, and issues a token. Failed logins on all ports count together.
     fn log_in<'a>(
@@ -84,6 +86,8 @@ pub trait GatewayNode: Send + Sync + 'static {
         caller: &'a Caller,
         request: v1::LoginRequest,
     ) -> BoxFuture<'a, Result<v1::LoginReply>>;
+    /// Revokes the caller's token on all nodes.
+    fn log_out<'a>(&'a self, call: &'a AdmittedCall) -> BoxFuture<'a, Result<()>>;
     /// Returns all users and roles. Only the route checks the caller's permissions.
     fn list_access(&self) -> BoxFuture<'_, Result<v1::ListAccessReply>>;
     /// Changes a user or role. Only the route checks the caller's permissions.
@@ -170,9 +174,9 @@ pub async fn admit(
     // Count the connection and the request towards the user's quotas. A `Routing` call is not counted as a request. It
     // opens a session, whose requests are counted one by one, or fetches what a client needs to send requests, such as
     // the shard map.
-    if call.is_restricted() {
+    if call.is_restricted() && route.rule != AccessPolicy::Logout {
         let count = || node.count_connection(&call.user);
-        call.head.connection.count_once(&call.user.name, count)?;
+        call.head.connection.count_once(&call.user.account, count)?;
         if route.class != CallClass::Routing {
             node.count_request(&call.user)?;
         }
@@ -241,13 +245,17 @@ impl AdmittedCall {
     fn principal_of_certificate(&self) -> Result<Principal> {
         if self.is_from_node() {
             // A node that relays a call names its caller.
-            return match self.head.header(CALLER_HEADER) {
-                Some(name) => Ok(Principal::named(name)),
-                None => Ok(Principal::Node),
+            return match [CALLER_HEADER, CALLER_KEY_HEADER].map(|name| self.head.header(name)) {
+                [Some(name), Some(key)] => Ok(Principal::certified(name, key.parse()?)),
+                [Some(name), None] => Ok(Principal::of_account(name)),
+                [None, _] => Ok(Principal::Node),
             };
         }
-        match self.certificate_name() {
-            Some(name) => Ok(Principal::named(name)),
+        match self.certificate() {
+            Some(certificate) => {
+                let key = KeyFingerprint(certificate.key_sha256);
+                Ok(Principal::certified(&certificate.name, key))
+            }
             None => Err(Error::denied(
                 "the request has no credentials: use a certificate (--tls-cert and --tls-key), a password (--user), or \
                  a token (KVORUM_TOKEN)",
@@ -255,14 +263,14 @@ impl AdmittedCall {
         }
     }
 
-    fn certificate_name(&self) -> Option<&str> {
-        let name = self.head.connection.peer.certificate_name();
-        name.filter(|name| !name.is_empty())
+    fn certificate(&self) -> Option<&CertificateInfo> {
+        let certificate = self.head.connection.peer.certificate();
+        certificate.filter(|certificate| !certificate.name.is_empty())
     }
 
     fn is_from_node(&self) -> bool {
-        self.certificate_name()
-            .is_some_and(|name| self.node.is_node_name(name))
+        self.certificate()
+            .is_some_and(|certificate| self.node.is_node_name(&certificate.name))
     }
 
     async fn current_rights(&self) -> Result<Arc<UserPermissions>, Rejection> {
@@ -273,8 +281,11 @@ impl AdmittedCall {
 
         // If the user is denied, the problem depends on whether it has sent a certificate or a token.
         let problem = match self.caller.principal {
-            Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
-            _ => CredentialProblem::InvalidToken,
+            Principal::User {
+                credential: Credential::Token(_),
+                ..
+            } => CredentialProblem::InvalidToken,
+            _ => CredentialProblem::UnknownUser,
         };
         user.map_err(|error| self.unauthenticated(error, problem))
     }
@@ -298,7 +309,7 @@ impl AdmittedCall {
         match &self.caller.principal {
             Principal::Node => memory.node_account().clone(),
             Principal::Root | Principal::User { .. } => {
-                let account = memory.user_account(&self.user.name);
+                let account = memory.user_account(&self.user.account);
                 account.set_quota(self.user.memory_quota_bytes());
                 account
             }
@@ -358,7 +369,9 @@ impl AdmittedCall {
 
     /// Returns a client with the caller's permissions. During a login with TLS, it has none.
     pub async fn client(&self) -> Result<Client> {
-        if self.node.uses_tls() {
+        if self.is_restricted() {
+            self.node.client_of(&self.user.account).await
+        } else if self.node.uses_tls() {
             self.node
                 .client_of(self.caller.principal.name().unwrap_or(ANONYMOUS))
                 .await

@@ -3,7 +3,10 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
-use kvorum_access::{AccessLevel, NODE_USER, Permissions, ROOT_USER, TokenKey, UserRecord};
+use kvorum_access::{
+    AcceptedCertificates, AccessLevel, KeyFingerprint, NODE_USER, Permissions, ROOT_USER,
+    RevokedTokens, TokenId, TokenKey, UserRecord, name_of_account,
+};
 use kvorum_types::Error;
 
 /// An authenticated caller.
@@ -25,26 +28,48 @@ pub enum Principal {
     /// A user who has authenticated with a certificate or a token. The user may have been dropped since then.
     User {
         name: Arc<str>,
-        token: Option<VerifiedToken>,
+        credential: Credential,
     },
 }
 
-/// A token with a correct signature. It is valid until it expires, or until the user gets another key.
+/// How a user was identified. This is checked again for each request, because another user may have the name by then.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    Token(VerifiedToken),
+    Certificate(KeyFingerprint),
+    /// A node acts for the user with this [account](UserPermissions::account).
+    Account(Arc<str>),
+}
+
+/// A token with a correct signature. It is valid until it expires or is revoked, or until the user gets another key.
 #[derive(Clone, Copy, Debug)]
 pub struct VerifiedToken {
+    pub id: TokenId,
     pub key: TokenKey,
     pub expires_unix_s: u64,
 }
 
 impl Principal {
-    /// Returns the principal for the name in a verified certificate, or for a name that a node has forwarded.
-    pub fn named(name: &str) -> Self {
+    /// Returns the principal of a verified certificate.
+    pub fn certified(name: &str, key: KeyFingerprint) -> Self {
+        Self::named(name, Credential::Certificate(key))
+    }
+
+    /// Returns the principal for whom a node acts.
+    pub fn of_account(account: &str) -> Self {
+        Self::named(
+            name_of_account(account),
+            Credential::Account(account.into()),
+        )
+    }
+
+    fn named(name: &str, credential: Credential) -> Self {
         match name {
             NODE_USER => Self::Node,
             ROOT_USER => Self::Root,
             name => Self::User {
                 name: name.into(),
-                token: None,
+                credential,
             },
         }
     }
@@ -69,8 +94,12 @@ impl Caller {
 /// A user, and what this user may do.
 pub struct UserPermissions {
     pub name: String,
+    /// The name, with a suffix if an earlier user had it. Leases and used quotas belong to the account.
+    pub account: String,
     pub record: UserRecord,
     pub permissions: Permissions,
+    pub certificates: AcceptedCertificates,
+    pub revoked_tokens: RevokedTokens,
 }
 
 impl UserPermissions {
@@ -84,8 +113,11 @@ impl UserPermissions {
             let permissions = Permissions::unrestricted();
             Arc::new(UserPermissions {
                 name: ROOT_USER.into(),
+                account: ROOT_USER.into(),
                 record: UserRecord::default(),
                 permissions,
+                certificates: AcceptedCertificates::Any,
+                revoked_tokens: RevokedTokens::default(),
             })
         });
         ROOT.clone()

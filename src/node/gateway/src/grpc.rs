@@ -24,7 +24,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::call::{AdmittedCall, CallHead, GatewayNode, admit};
-use crate::caller::Principal;
+use crate::caller::{Credential, Principal};
 use crate::gzip;
 use crate::layers::{ONLY_GZIP, PortHandler, deadline_exceeded};
 use crate::messages::{GrpcDialect, MessageReader, MessageStream, compress_frame};
@@ -121,7 +121,8 @@ impl GrpcApi {
         // In some APIs, a token only has to be valid when the call begins.
         if !self.dialect.expiry_ends_calls
             && let Principal::User {
-                token: Some(token), ..
+                credential: Credential::Token(token),
+                ..
             } = &mut call.caller.principal
         {
             token.expires_unix_s = u64::MAX;

@@ -36,7 +36,9 @@ mod grpc;
 mod service;
 
 pub use call::{AdmittedCall, CallHead, GatewayNode, admit, charge_reply};
-pub use caller::{Caller, Principal, UserPermissions, VerifiedToken, lacks, machine_of};
+pub use caller::{
+    Caller, Credential, Principal, UserPermissions, VerifiedToken, lacks, machine_of,
+};
 pub use connections::{CONNECTION_BYTES, ConnectionLimiter};
 pub use file_budget::FileBudget;
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};

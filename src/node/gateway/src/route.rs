@@ -36,6 +36,7 @@ impl CallRoute {
     pub const LOGIN: Self = Self::new(AccessPolicy::Login, CallClass::Login);
     /// For information that clients need before they log in. Credentials are ignored.
     pub const PUBLIC: Self = Self::new(AccessPolicy::Login, CallClass::Other);
+    pub const LOGOUT: Self = Self::new(AccessPolicy::Logout, CallClass::Other);
     pub const NODES: Self = Self::new(AccessPolicy::Nodes, CallClass::Other);
     pub const DATA: Self = Self::new(AccessPolicy::AnyGrant, CallClass::Data);
     pub const WAITING: Self = Self::new(AccessPolicy::AnyGrant, CallClass::Waiting);
@@ -74,6 +75,8 @@ impl CallRoute {
 pub enum AccessPolicy {
     /// Everyone: the call is a login, or precedes one.
     Login,
+    /// Every authenticated caller, even without grants, and regardless of its quotas for requests and connections.
+    Logout,
     Nodes,
     /// Users with at least one grant. The cluster checks each request that the handler makes for them.
     AnyGrant,
@@ -107,7 +110,7 @@ pub fn no_grants(user: &UserPermissions) -> Error {
 pub enum CredentialProblem {
     Missing,
     InvalidToken,
-    /// The certificate is valid, but no user has its name.
+    /// The certificate is valid, but no user has its name, or this user doesn't accept it.
     UnknownUser,
 }
 

@@ -13,8 +13,8 @@ use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::status;
 use kvorum_gateway::audit::AuditLog;
 use kvorum_gateway::{
-    CallLimits, Caller, GatewayNode, InFlightResponses, Principal, QuotaPermit, RulesFreshness,
-    UserPermissions,
+    AdmittedCall, CallLimits, Caller, GatewayNode, InFlightResponses, Principal, QuotaPermit,
+    RulesFreshness, UserPermissions,
 };
 use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_memory::{MemoryLimit, Purpose};
@@ -140,8 +140,8 @@ impl GatewayNode for GatewayHost {
         Box::pin(self.core.client())
     }
 
-    fn client_of<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<Client>> {
-        Box::pin(self.core.client_of(user))
+    fn client_of<'a>(&'a self, account: &'a str) -> BoxFuture<'a, Result<Client>> {
+        Box::pin(self.core.client_of(account))
     }
 
     fn log_in<'a>(
@@ -150,6 +150,10 @@ impl GatewayNode for GatewayHost {
         request: v1::LoginRequest,
     ) -> BoxFuture<'a, Result<v1::LoginReply>> {
         Box::pin(self.access.log_in(caller, request))
+    }
+
+    fn log_out<'a>(&'a self, call: &'a AdmittedCall) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.access.log_out(call))
     }
 
     fn list_access(&self) -> BoxFuture<'_, Result<v1::ListAccessReply>> {

@@ -14,9 +14,12 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tower::ServiceExt;
 
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_gateway::{AccessPolicy, AdmittedCall, CallHead, CallRoute, GrpcApi, Rejection, admit};
+use kvorum_gateway::{
+    AccessPolicy, AdmittedCall, CallHead, CallRoute, Credential, GrpcApi, Principal, Rejection,
+    admit,
+};
 
-use kvorum_protocol::relay::{CALLER_HEADER, NODE_HEADER, RELAYED_HEADER};
+use kvorum_protocol::relay::{CALLER_HEADER, CALLER_KEY_HEADER, NODE_HEADER, RELAYED_HEADER};
 use kvorum_protocol::{convert, validate};
 use kvorum_tls::Connector;
 use kvorum_types::{ClusterId, Error, NodeId, Result};
@@ -157,8 +160,8 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
     }))
 }
 
-/// Returns the request for the named node. That node sees this node's certificate, so the headers carry the name and the
-/// address of the caller.
+/// Returns the request for the named node. That node sees this node's certificate, so the headers carry the name, the key
+/// and the address of the caller.
 fn relayed_request(call: &AdmittedCall, body: Body) -> Result<Request<Body>> {
     let name = call.caller.principal.name().unwrap_or_default();
     let name = HeaderValue::from_str(name)
@@ -169,5 +172,14 @@ fn relayed_request(call: &AdmittedCall, body: Body) -> Result<Request<Body>> {
     let mut request = Request::from_parts(call.head.http.clone(), body);
     request.headers_mut().insert(CALLER_HEADER, name);
     request.headers_mut().insert(RELAYED_HEADER, addr);
+    request.headers_mut().remove(CALLER_KEY_HEADER);
+    if let Principal::User {
+        credential: Credential::Certificate(key),
+        ..
+    } = &call.caller.principal
+    {
+        let key = HeaderValue::try_from(key.to_string()).expect("a hash is ASCII");
+        request.headers_mut().insert(CALLER_KEY_HEADER, key);
+    }
     Ok(request)
 }

@@ -166,6 +166,8 @@ enum Command {
     Role(access::role::Command),
     /// Exchange a password for a token.
     Login(access::login::Args),
+    /// Revoke the token in KVORUM_TOKEN.
+    Logout(access::logout::Args),
     /// Run a step of the Helm chart inside a pod.
     #[command(subcommand)]
     Kubernetes(kubernetes::Command),
@@ -279,6 +281,7 @@ async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result
         Command::User(command) => access::user::run(context, command).await,
         Command::Role(command) => access::role::run(context, command).await,
         Command::Login(args) => access::login::run(context, args).await,
+        Command::Logout(_) => access::logout::run(context).await,
         Command::Completion(args) => completion::run(&mut Cli::command(), &args),
         Command::Manual(args) => manual::run(context, Cli::command(), &args),
     }

@@ -41,6 +41,7 @@ macro_rules! endpoints {
 
 pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
     POST "login" [] LOGIN session::log_in;
+    POST "logout" [] LOGOUT session::log_out;
     GET "session" [] DISCOVERY session::get;
     GET "overview" ["seconds"] STATUS overview::get;
     GET "problems" [] ANY_GRANT problems::of_applications;

@@ -202,6 +202,7 @@ impl NodeLifecycle {
         };
         identity::write(&self.config.data_dir, &identity)?;
         self.membership.get_or_init(|| membership);
+        self.joined_at.get_or_init(Instant::now);
         Ok(())
     }
 

@@ -299,7 +299,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path().join("audit.log")).unwrap();
         let user = |name| Caller {
-            principal: Principal::named(name),
+            principal: Principal::of_account(name),
             addr: None,
         };
         let stranger = Caller {

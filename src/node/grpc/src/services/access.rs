@@ -1,27 +1,35 @@
 //! The public service for users, roles and tokens.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use itertools::Itertools;
 
-use kvorum_access::{AccessChange, Grant, UserRecord, check_user_name};
+use kvorum_access::{AcceptedCertificates, AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, charge_reply, no_grants,
+    AdmittedCall, CallRoute, Caller, Credential, GrpcMethod, GrpcService, MAX_LOGIN_BYTES,
+    Principal, charge_reply, no_grants,
 };
 use kvorum_member::access::{self, PasswordAuthenticator};
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{Error, Result};
+use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_TOKEN_LIFETIME_S: u32 = 3600;
 const MAX_TOKEN_LIFETIME_S: u32 = 30 * 24 * 3600;
+/// How long a revocation waits for its cluster version, which rises a few seconds after the last node was upgraded.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Access", CallRoute::LOGIN, ())
         .max_request_bytes(MAX_LOGIN_BYTES)
         .unary("Login", |call, request: v1::LoginRequest| async move {
             call.node.log_in(&call.caller, request).await
+        })
+        .route(CallRoute::LOGOUT)
+        .unary("Logout", |call, _: v1::LogoutRequest| async move {
+            call.node.log_out(&call).await.map(|()| v1::LogoutReply {})
         })
         .route(CallRoute::ANY_GRANT)
         .unary("GetCaller", |call, _: v1::GetCallerRequest| async move {
@@ -100,7 +108,7 @@ impl AccessService {
             .map_err(|error| audit.denied(&caller, "login", Error::denied(error.message)))?;
         caller.principal = Principal::User {
             name: name.as_str().into(),
-            token: None,
+            credential: Credential::Account(name.as_str().into()),
         };
         let denied = |error| audit.denied(&caller, "login", error);
 
@@ -124,9 +132,47 @@ impl AccessService {
             seconds: lifetime_s,
             renew_on_use,
         };
-        let token = access::issue_token(&user.name, user.record.token_key, lifetime);
+        let version = self.core.cluster_version(Duration::ZERO).await?;
+        let token = access::issue_token(&user.name, user.record.token_key, lifetime, version);
         let reply = async { Ok(v1::LoginReply { token, lifetime_s }) };
         audit.record(&caller, ("login", ""), reply).await
+    }
+
+    /// Revokes the token of a call, and waits until no node accepts it.
+    pub async fn log_out(&self, call: &AdmittedCall) -> Result<()> {
+        let Principal::User {
+            name,
+            credential: Credential::Token(token),
+        } = &call.caller.principal
+        else {
+            return Err(Error::invalid(
+                "the request was not authenticated with a token, so there is none to revoke. Nothing was done",
+            ));
+        };
+        let member = self.core.member()?;
+        let admission = self.core.admission()?;
+        let revoke = async {
+            self.check_version("revoking a single token").await?;
+            let _turn = admission.quotas.logout_turn(&call.user).await;
+            let change = AccessChange::LogOut(access::logout_of(token));
+            access::change_rules(&member, name, change).await
+        };
+        call.audited(("logout", ""), revoke).await?;
+        admission.rules.wait_for_all_nodes().await;
+        Ok(())
+    }
+
+    /// Checks that all nodes can enforce a revocation.
+    async fn check_version(&self, action: &str) -> Result<()> {
+        let version = self.core.cluster_version(UPGRADE_TIMEOUT).await?;
+        let needed = ClusterVersion::REVOCATIONS;
+        if version >= needed {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "{action} needs cluster version {needed}, but the cluster has version {version}. Nothing was changed: \
+             finish the upgrade, or end the user's access with `kvorum user set-password` or `kvorum user drop`"
+        )))
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
@@ -135,6 +181,9 @@ impl AccessService {
             name: name.clone(),
             roles: user.roles.iter().cloned().collect(),
             has_password: user.password_hash.is_some(),
+            certificates: Some(certificates_to_proto(
+                &snapshot.rules.identity(name).certificates,
+            )),
             quota: Some(v1::Quota {
                 connections: Some(user.quota.connections),
                 requests_per_s: Some(user.quota.requests_per_s),
@@ -185,7 +234,19 @@ impl AccessService {
                     AccessChange::CreateUserWithRole(record, grants)
                 }
             }
-            What::DropUser(_) => AccessChange::DropUser,
+            What::DropUser(_) => {
+                if self.core.cluster_version(UPGRADE_TIMEOUT).await? >= ClusterVersion::REVOCATIONS
+                {
+                    AccessChange::RetireUser
+                } else {
+                    AccessChange::DropUser
+                }
+            }
+            What::SetCertificates(certificates) => {
+                self.check_version("setting the certificates of a user")
+                    .await?;
+                AccessChange::SetCertificates(certificates_from_proto(&certificates)?)
+            }
             What::SetPassword(password) => AccessChange::SetPassword(
                 self.passwords.hash(password).await?,
                 access::new_token_key(),
@@ -222,7 +283,15 @@ fn describe(change: &AccessChange) -> (&'static str, String) {
             let grants = grants.iter().map(Grant::to_string);
             ("user.create", roles.chain(grants).join(","))
         }
-        AccessChange::DropUser => ("user.drop", String::new()),
+        AccessChange::DropUser | AccessChange::RetireUser => ("user.drop", String::new()),
+        AccessChange::SetCertificates(certificates) => {
+            let details = match certificates {
+                AcceptedCertificates::Any => "any".to_owned(),
+                AcceptedCertificates::WithKeys(keys) => keys.iter().join(","),
+            };
+            ("user.set_certificates", details)
+        }
+        AccessChange::LogOut(_) => ("logout", String::new()),
         AccessChange::SetPassword(..) => ("user.set_password", String::new()),
         AccessChange::AddRole(role) => ("user.add_role", role.clone()),
         AccessChange::RemoveRole(role) => ("user.remove_role", role.clone()),
@@ -255,6 +324,35 @@ fn describe(change: &AccessChange) -> (&'static str, String) {
                 convert::printable(&grant.target)
             ),
         ),
+    }
+}
+
+fn certificates_from_proto(
+    certificates: &v1::AcceptedCertificates,
+) -> Result<AcceptedCertificates> {
+    let v1::AcceptedCertificates { any, keys } = certificates;
+    match any {
+        false => {
+            let keys = keys.iter().map(|key| key.parse());
+            Ok(AcceptedCertificates::WithKeys(keys.collect::<Result<_>>()?))
+        }
+        true if keys.is_empty() => Ok(AcceptedCertificates::Any),
+        true => Err(Error::invalid(
+            "the request has both `any` and `keys`. Nothing was changed: set only one of them",
+        )),
+    }
+}
+
+fn certificates_to_proto(certificates: &AcceptedCertificates) -> v1::AcceptedCertificates {
+    match certificates {
+        AcceptedCertificates::Any => v1::AcceptedCertificates {
+            any: true,
+            keys: Vec::new(),
+        },
+        AcceptedCertificates::WithKeys(keys) => v1::AcceptedCertificates {
+            any: false,
+            keys: keys.iter().map(ToString::to_string).collect(),
+        },
     }
 }
 

@@ -25,7 +25,7 @@ use super::record::read_rules;
 use super::tokens::{RenewedTokens, unix_now_s, verify_token};
 use crate::node_context::NodeContext;
 use kvorum_access::{AccessLevel, AccessRules, GrantScope};
-use kvorum_gateway::{Principal, RulesFreshness, UserPermissions};
+use kvorum_gateway::{Credential, Principal, RulesFreshness, UserPermissions, VerifiedToken};
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
@@ -53,8 +53,12 @@ impl RulesSnapshot {
     fn new(version: Timestamp, rules: AccessRules) -> Self {
         let mut users = HashMap::with_capacity(rules.users.len());
         for (name, record) in &rules.users {
+            let identity = rules.identity(name);
             let rights = UserPermissions {
                 name: name.clone(),
+                account: identity.account(name),
+                certificates: identity.certificates,
+                revoked_tokens: rules.revoked_tokens(name),
                 record: record.clone(),
                 permissions: rules.permissions(record),
             };
@@ -64,6 +68,28 @@ impl RulesSnapshot {
             version,
             rules,
             users,
+        }
+    }
+
+    /// Returns the user `name`, unless a certificate or an account belongs to another user with this name.
+    fn identify(&self, name: &str, credential: &Credential) -> Result<Arc<UserPermissions>> {
+        let Some(user) = self.users.get(name) else {
+            return Err(Error::denied(format!(
+                "there is no user {name:?}: create it with `kvorum user create`"
+            )));
+        };
+        match credential {
+            Credential::Certificate(key) if !user.certificates.includes(key) => {
+                Err(Error::denied(format!(
+                    "user {name} doesn't accept this certificate, because an earlier user had this name or the \
+                     certificate was revoked. If it belongs to the current user, an administrator can allow it with \
+                     `kvorum user set-certificates`"
+                )))
+            }
+            Credential::Account(account) if **account != *user.account => Err(Error::denied(
+                format!("user {name} was dropped, and another user has this name"),
+            )),
+            _ => Ok(user.clone()),
         }
     }
 }
@@ -130,10 +156,10 @@ impl RulesCache {
                 renewed.renew(token, signed_unix_s, lifetime_s, unix_now_s());
         }
 
-        // `rights` also checks the expiry.
+        // `rights` also checks the expiry, and whether the token is revoked.
         let principal = Principal::User {
             name: claim.user.into(),
-            token: Some(claim.token),
+            credential: Credential::Token(claim.token),
         };
         self.rights(&principal, freshness).await?;
         Ok(principal)
@@ -143,35 +169,32 @@ impl RulesCache {
     ///
     /// # Errors
     ///
-    /// `Denied` if the user doesn't exist, or if the token is no longer valid. `Unavailable` if the rules can't be
+    /// `Denied` if the user doesn't exist, or if the credential is no longer valid. `Unavailable` if the rules can't be
     /// read.
     pub async fn rights(
         self: &Arc<Self>,
         principal: &Principal,
         freshness: RulesFreshness,
     ) -> Result<Arc<UserPermissions>> {
-        let Principal::User { name, token } = principal else {
+        let Principal::User { name, credential } = principal else {
             return Ok(UserPermissions::root());
         };
 
-        // The user may have been created after this node's copy was read.
-        let mut snapshot = self.snapshot(freshness).await?;
-        if !snapshot.users.contains_key(&**name) {
-            snapshot = self.latest().await?;
-        }
-        let Some(rights) = snapshot.users.get(&**name).cloned() else {
-            return Err(Error::denied(format!(
-                "there is no user {name:?}: create it with `kvorum user create`"
-            )));
+        // The user may have been created, or its certificate listed, after this node's copy was read.
+        let found = self.snapshot(freshness).await?.identify(name, credential);
+        let rights = match found {
+            Ok(rights) => rights,
+            Err(_) => self.latest().await?.identify(name, credential)?,
         };
-
-        match token {
-            Some(token) if token.key != rights.record.token_key => Err(invalid_token()),
-            Some(token) if token.expires_unix_s < unix_now_s() => Err(Error::denied(
-                "the token has expired: get a new one with `kvorum login`",
-            )),
-            _ => Ok(rights),
+        if let Credential::Token(token) = credential {
+            check_token(&rights, token)?;
         }
+        Ok(rights)
+    }
+
+    /// Waits until no node uses rules that were read before this call, except as its last known ones.
+    pub async fn wait_for_all_nodes(&self) {
+        sleep(MAX_AGE).await;
     }
 
     /// Returns rules that include all changes that were made before this call.
@@ -292,6 +315,21 @@ impl RulesCache {
         *self.fallback.write() = None;
         Ok(())
     }
+}
+
+fn check_token(user: &UserPermissions, token: &VerifiedToken) -> Result<()> {
+    let problem = if token.key != user.record.token_key {
+        return Err(invalid_token());
+    } else if token.expires_unix_s < unix_now_s() {
+        "has expired"
+    } else if user.revoked_tokens.contains(token.id) {
+        "was revoked by a logout"
+    } else {
+        return Ok(());
+    };
+    Err(Error::denied(format!(
+        "the token {problem}: get a new one with `kvorum login`"
+    )))
 }
 
 fn invalid_token() -> Error {

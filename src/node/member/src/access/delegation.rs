@@ -1,7 +1,7 @@
 //! Forwards requests on behalf of users.
 //!
 //! Most gRPC calls are handled by a client inside the node, which sends session requests to the right nodes. Each user
-//! has such a client, which puts the user's name into every request. The node that executes a request checks it
+//! has such a client, which puts the user's account into every request. The node that executes a request checks it
 //! against this user's permissions. So the handlers of these gRPC calls need no checks of their own.
 
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ const MAX_CLIENTS: usize = 1024;
 /// The clients of all users share one connection to each node.
 type SharedLinks = Arc<Mutex<HashMap<NodeAddress, Weak<dyn Link>>>>;
 
-/// The node's internal clients, by user.
+/// The node's internal clients, by the account of their user.
 pub struct DelegatedClients {
     dialer: Arc<dyn Dialer>,
     links: SharedLinks,

@@ -28,5 +28,5 @@ pub use filter::{filter_error, filter_reply};
 pub use kvorum_gateway::{UserPermissions, lacks};
 pub use login::PasswordAuthenticator;
 pub use quotas::Quotas;
-pub use record::{CHANGE_RULES, GET_RULES, answer_change, answer_get, change_rules};
-pub use tokens::{TokenLifetime, issue_token, new_token_key};
+pub use record::{CHANGE_RULES, GET_RULES, RulesWriter, answer_get, change_rules};
+pub use tokens::{TokenLifetime, issue_token, logout_of, new_token_key};

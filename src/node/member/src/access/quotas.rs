@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 use kvorum_gateway::{QuotaPermit, UserPermissions};
 use kvorum_pacing::RateLimiter;
@@ -18,6 +19,7 @@ const CONNECTION_RETRY_PAUSE: Duration = Duration::from_secs(1);
 struct UserUsage {
     connections: Arc<AtomicU64>,
     rate: Mutex<Option<RateLimiter>>,
+    logout: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// What each user currently uses on this node.
@@ -27,11 +29,11 @@ pub struct Quotas(Mutex<HashMap<String, Arc<UserUsage>>>);
 impl Quotas {
     fn usage(&self, user: &UserPermissions) -> Arc<UserUsage> {
         let mut all = self.0.lock();
-        // Copy the name only for a new user.
-        if let Some(usage) = all.get(&user.name) {
+        // Copy the account only for a new user.
+        if let Some(usage) = all.get(&user.account) {
             return usage.clone();
         }
-        all.entry(user.name.clone()).or_default().clone()
+        all.entry(user.account.clone()).or_default().clone()
     }
 
     /// Counts a connection. Connections are counted even without a limit, so that a new limit includes them.
@@ -46,6 +48,12 @@ impl Quotas {
                 CONNECTION_RETRY_PAUSE,
             )
         })
+    }
+
+    /// Waits until no other logout of the user is being stored. All logouts change one record, so the many logouts of one
+    /// user would otherwise delay those of the others.
+    pub async fn logout_turn(&self, user: &UserPermissions) -> OwnedMutexGuard<()> {
+        self.usage(user).logout.clone().lock_owned().await
     }
 
     /// Counts a request towards the user's rate.

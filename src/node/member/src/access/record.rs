@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::internal_rows::InternalRows;
 use crate::node_context::NodeContext;
@@ -100,21 +100,42 @@ pub async fn answer_get(
     }
 }
 
-/// Handles [`CHANGE_RULES`].
-pub async fn answer_change(
+/// Changes the record on the leader of the system shard.
+pub struct RulesWriter {
     rows: Arc<InternalRows>,
-    (id, name, change): (u128, String, AccessChange),
-) -> Result<()> {
-    let system = rows.system()?;
-    let records = rows.records(&system, Instant::now() + ANSWER_TIMEOUT);
-    records.check_leads()?;
-    let apply = |old: Option<AccessRules>, _| {
-        old.unwrap_or_default()
-            .apply(id, &name, change.clone())
-            .map(Some)
-    };
-    records
-        .change(&keyspace::ACCESS_RULES.into(), RECORD, apply)
-        .await
-        .map(drop)
+    /// Orders the changes. Concurrent ones would make each other start again.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl RulesWriter {
+    pub fn new(rows: Arc<InternalRows>) -> Arc<Self> {
+        Arc::new(Self {
+            rows,
+            turn: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Handles [`CHANGE_RULES`].
+    pub async fn answer(
+        self: Arc<Self>,
+        (id, name, change): (u128, String, AccessChange),
+    ) -> Result<()> {
+        let system = self.rows.system()?;
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let records = self.rows.records(&system, deadline);
+        records.check_leads()?;
+        let _turn = timeout_at(deadline, self.turn.lock()).await.map_err(|_| {
+            Error::unavailable("earlier changes of users and roles are still in progress")
+        })?;
+
+        let apply = |old: Option<AccessRules>, _| {
+            old.unwrap_or_default()
+                .apply(id, &name, change.clone())
+                .map(Some)
+        };
+        records
+            .change(&keyspace::ACCESS_RULES.into(), RECORD, apply)
+            .await
+            .map(drop)
+    }
 }

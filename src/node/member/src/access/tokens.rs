@@ -2,13 +2,15 @@
 //! first two parts, in hexadecimal. Each user has a separate key, so every node can verify a token without storing it.
 //!
 //! A token that is renewed when it is used has `r` and its lifetime after the expiry. Each node keeps its own renewals.
+//! From cluster version 3, the second part ends with `n` and a random number, so that each login has its own token.
 
 use std::collections::HashMap;
 
 use ring::hmac;
 
-use kvorum_access::TokenKey;
+use kvorum_access::{Logout, TokenId, TokenKey};
 use kvorum_gateway::VerifiedToken;
+use kvorum_types::ClusterVersion;
 
 /// The maximum number of tokens that a node renews. Others expire, and their clients must log in again.
 const MAX_RENEWED_TOKENS: usize = 16 * 1024;
@@ -30,13 +32,31 @@ pub struct TokenLifetime {
     pub renew_on_use: bool,
 }
 
-pub fn issue_token(user: &str, key: TokenKey, lifetime: TokenLifetime) -> String {
+pub fn issue_token(
+    user: &str,
+    key: TokenKey,
+    lifetime: TokenLifetime,
+    version: ClusterVersion,
+) -> String {
     let mut claim = format!("{user}.{}", unix_now_s() + u64::from(lifetime.seconds));
     if lifetime.renew_on_use {
         claim += &format!("r{}", lifetime.seconds);
     }
+    if version >= ClusterVersion::REVOCATIONS {
+        claim += &format!("n{:016x}", rand::random::<u64>());
+    }
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes());
     format!("{claim}.{}", hex::encode(signature))
+}
+
+/// Returns the request to revoke a token.
+pub fn logout_of(token: &VerifiedToken) -> Logout {
+    Logout {
+        token: token.id,
+        key: token.key,
+        spare_key: new_token_key(),
+        now_unix_s: unix_now_s(),
+    }
 }
 
 /// The content of a token with a correct signature.
@@ -59,15 +79,22 @@ pub fn verify_token(
     let signature = hex::decode(signature).ok()?;
     hmac::verify(&signing_key, claim.as_bytes(), &signature).ok()?;
 
+    let times = times.split_once('n').map_or(times, |(times, _)| times);
     let (expiry, renewal_s) = match times.split_once('r') {
         Some((expiry, renewal)) => (expiry, Some(renewal.parse().ok()?)),
         None => (times, None),
     };
+    let expires_unix_s = expiry.parse().ok()?;
+    let id = TokenId {
+        signature: u64::from_be_bytes(*signature.first_chunk()?),
+        expires_unix_s: renewal_s.is_none().then_some(expires_unix_s),
+    };
     Some(TokenClaim {
         user,
         token: VerifiedToken {
+            id,
             key,
-            expires_unix_s: expiry.parse().ok()?,
+            expires_unix_s,
         },
         renewal_s,
     })
@@ -138,6 +165,30 @@ mod tests {
     }
 
     #[test]
+    fn each_login_has_its_own_id_which_all_spellings_share() {
+        let key = new_token_key();
+        let lifetime = TokenLifetime {
+            seconds: 60,
+            renew_on_use: true,
+        };
+        let id = |token: &str| verify_token(token, |_| Some(key)).expect("valid").token.id;
+        let versions = [
+            ClusterVersion::OLDEST,
+            ClusterVersion::NEWEST,
+            ClusterVersion::NEWEST,
+        ];
+        let [old, first, second] =
+            versions.map(|version| issue_token("ada", key, lifetime, version));
+        assert!(!old.contains('n') && id(&old).expires_unix_s.is_none());
+        assert_ne!(id(&first), id(&second));
+        let (claim, signature) = first.rsplit_once('.').expect("a signature");
+        assert_eq!(
+            id(&format!("{claim}.{}", signature.to_uppercase())),
+            id(&first)
+        );
+    }
+
+    #[test]
     fn every_part_of_a_token_is_signed() {
         let key = new_token_key();
         let token = issue_token(
@@ -147,6 +198,7 @@ mod tests {
                 seconds: 60,
                 renew_on_use: false,
             },
+            ClusterVersion::NEWEST,
         );
         let TokenClaim {
             user,

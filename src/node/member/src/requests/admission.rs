@@ -4,7 +4,7 @@
 //! find the user -> quotas -> permissions -> overload -> memory -> dispatcher -> filter the reply -> audit log, metrics
 //! ```
 //!
-//! A request is *delegated* if another node has received it from a user, and has forwarded it with the user's name.
+//! A request is *delegated* if another node has received it from a user, and has forwarded it with the user's account.
 //!
 //! A request is a *wait* (`is_wait`) if it is expected to block until an event, such as a long poll for changes or a
 //! request for a lock. Its duration says nothing about the node's speed, so it is never logged as slow. In contrast,
@@ -75,7 +75,7 @@ impl RequestAdmission {
 
         // A delegated request runs as the user who has sent it, and not as the node that has forwarded it.
         let delegated = delegated_user(caller, &request).map(|user| Caller {
-            principal: Principal::named(user),
+            principal: Principal::of_account(user),
             addr: None,
         });
         let is_delegated = delegated.is_some();
@@ -335,7 +335,7 @@ fn lists_consumers(request: &Request) -> bool {
     matches!(consumer.what, Some(v1::consumer_request::What::List(_)))
 }
 
-/// Returns the user for whom a node has forwarded a request, if any.
+/// Returns the account of the user for whom a node has forwarded a request, if any.
 pub fn delegated_user<'a>(caller: &Caller, request: &'a Request) -> Option<&'a str> {
     let user = convert::raw_header(request)?.on_behalf_of.as_str();
     // Only nodes may act on behalf of a user.

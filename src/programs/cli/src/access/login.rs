@@ -16,7 +16,8 @@ Examples:
   kvorum login prometheus --lifetime 30d > /etc/prometheus/kvorum-token
 
 The password is read from KVORUM_PASSWORD, or from the terminal. The token is valid on all nodes until it expires, \
-or until the user's password is changed. Other programs send it in the header `authorization: Bearer TOKEN`.";
+until `kvorum logout`, or until the user's password is changed. \
+Other programs send it in the header `authorization: Bearer TOKEN`.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]

@@ -1,7 +1,8 @@
-//! `kvorum user`, `kvorum role` and `kvorum login`.
+//! `kvorum user`, `kvorum role`, `kvorum login` and `kvorum logout`.
 
 pub mod cert;
 pub mod login;
+pub mod logout;
 pub mod role;
 pub mod user;
 
@@ -56,7 +57,9 @@ async fn change(
     };
     admin::message(node.change_access(request).await)?;
     if context.tls.tls_ca.is_none() {
-        tracing::warn!("the cluster doesn't use TLS, so it doesn't check users and roles yet");
+        tracing::warn!(
+            "the cluster doesn't use TLS, so it doesn't check users and roles yet: restart its nodes with --tls-ca, --tls-cert and --tls-key"
+        );
     }
     context.finish(done, json!({ "changed": true }))
 }

@@ -1,13 +1,17 @@
 //! `kvorum user`: manage users.
 
+use std::path::{Path, PathBuf};
+
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, file_error};
 use crate::{admin, output};
+use kvorum_access::KeyFingerprint;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::change_access_request::What;
+use kvorum_tls::CertificateInfo;
 use kvorum_types::{Error, Result};
 
 const EXAMPLES: &str = "\
@@ -18,6 +22,7 @@ Examples:
   kvorum user create app --grant write:keys:app/          also creates the role app
   kvorum user create kube-apiserver-etcd-client --no-password --grant write:keys:
   kvorum user add-role ada reports
+  kvorum user set-certificates ada certs/ada.crt          revokes all other certificates of ada
   kvorum user set-quota ada --requests-per-s 1000 --connections 50
   kvorum user whoami
 
@@ -43,7 +48,7 @@ pub enum Command {
         #[command(flatten)]
         password: PasswordArgs,
     },
-    /// Delete a user. The user's tokens and certificates no longer give access.
+    /// Delete a user. The user's tokens and certificates no longer give access, even if a later user gets this name.
     Drop {
         /// The user.
         name: String,
@@ -54,6 +59,22 @@ pub enum Command {
         name: String,
         #[command(flatten)]
         password: PasswordArgs,
+    },
+    /// Choose which certificates authenticate a user. By default, all with its name do, or none if an earlier user had
+    /// this name.
+    #[command(group = clap::ArgGroup::new("accepted").required(true))]
+    SetCertificates {
+        /// The user.
+        name: String,
+        /// Accept only certificates with the same keys as these.
+        #[arg(value_name = "FILE", group = "accepted")]
+        files: Vec<PathBuf>,
+        /// Accept no certificate.
+        #[arg(long, group = "accepted")]
+        none: bool,
+        /// Accept all certificates with the user's name, even those of earlier users.
+        #[arg(long, group = "accepted")]
+        any: bool,
     },
     /// Give a user a role.
     AddRole {
@@ -155,7 +176,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             } else {
                 format!("created user {name} and role {name}")
             };
-            super::change(context, name, What::CreateUser(user), done).await
+            let exit = super::change(context, name.clone(), What::CreateUser(user), done).await?;
+            report_used_name(context, &name).await;
+            Ok(exit)
         }
         Command::Drop { name } => {
             let done = format!("dropped user {name}");
@@ -164,6 +187,15 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::SetPassword { name, password } => {
             let done = format!("changed the password of user {name}");
             super::change(context, name, What::SetPassword(password.read()?), done).await
+        }
+        Command::SetCertificates {
+            name, files, any, ..
+        } => {
+            let keys = files.iter().map(|path| certificate_key(path, &name));
+            let keys = keys.collect::<Result<_, CliError>>()?;
+            let done = format!("changed the certificates of user {name}");
+            let certificates = v1::AcceptedCertificates { any, keys };
+            super::change(context, name, What::SetCertificates(certificates), done).await
         }
         Command::AddRole { name, role } => {
             let done = format!("user {name} now has the role {role}");
@@ -190,6 +222,40 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     }
 }
 
+/// Tells the administrator if a new user accepts no certificates.
+async fn report_used_name(context: &CliContext, name: &str) {
+    let is_affected = |user: &v1::User| user.name == name && listed_keys(user).is_some();
+    match super::list(context).await {
+        Ok(access) if access.users.iter().any(is_affected) => tracing::warn!(
+            "an earlier user may have had this name, so a certificate works only after `kvorum user set-certificates \
+             {name} FILE`"
+        ),
+        Ok(_) => {}
+        Err(error) => tracing::warn!(%error, "can't check which certificates the new user accepts"),
+    }
+}
+
+/// Returns the keys of the certificates that a user accepts, or `None` if it accepts all.
+fn listed_keys(user: &v1::User) -> Option<&[String]> {
+    let certificates = user.certificates.as_ref()?;
+    (!certificates.any).then_some(&certificates.keys[..])
+}
+
+/// Returns the fingerprint of the key in a certificate of `user`.
+fn certificate_key(path: &Path, user: &str) -> Result<String, CliError> {
+    let content = std::fs::read(path).map_err(|error| file_error(path, "read", &error))?;
+    let certificate = CertificateInfo::from_pem(path, &content)?;
+    if certificate.name != user {
+        return Err(Error::invalid(format!(
+            "{} has the common name {:?}. Nothing was changed: give a certificate of {user}",
+            path.display(),
+            certificate.name
+        ))
+        .into());
+    }
+    Ok(KeyFingerprint(certificate.key_sha256).to_string())
+}
+
 async fn list(context: &CliContext) -> Result<Exit, CliError> {
     let mut table = output::table(&[
         "USER",
@@ -198,6 +264,7 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
         "CONNECTIONS",
         "REQUESTS/S",
         "MEMORY MIB",
+        "CERTIFICATES",
     ]);
     let mut objects = Vec::new();
     for user in super::list(context).await?.users {
@@ -210,9 +277,12 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
             output::dash(&user.roles.join(",")),
             password.into(),
         ];
-        table.add_row(cells.into_iter().chain(limits.map(output::or_dash)));
+        let keys = listed_keys(&user);
+        let certificates = keys.map_or("any".to_owned(), |keys| keys.len().to_string());
+        let cells = cells.into_iter().chain(limits.map(output::or_dash));
+        table.add_row(cells.chain([certificates]));
         let quota = json!({ "connections": limits[0], "requests_per_s": limits[1], "memory_mib": limits[2] });
-        objects.push(json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password, "quota": quota }));
+        objects.push(json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password, "quota": quota, "certificate_keys": keys }));
     }
     context.finish(table.trim_fmt(), json!({ "users": objects }))
 }

@@ -177,7 +177,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     } = report;
     if !collisions.kept_users.is_empty() {
         text += &format!(
-            "\nthese users already existed, and were not changed: {}",
+            "\nthese users were not restored, because the cluster already has them or has dropped them: {}",
             collisions.kept_users.join(", ")
         );
     }

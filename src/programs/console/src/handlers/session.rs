@@ -1,4 +1,4 @@
-//! Logins, and what the current user may see.
+//! Logins and logouts, and what the current user may see.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -31,6 +31,16 @@ pub async fn log_in(request: &ApiRequest) -> Result<Value> {
         )
         .await?;
     Ok(json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LogoutBody {}
+
+pub async fn log_out(request: &ApiRequest) -> Result<Value> {
+    let LogoutBody {} = request.json()?;
+    request.caller.node.log_out(&request.caller).await?;
+    Ok(json!({}))
 }
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {

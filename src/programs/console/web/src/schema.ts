@@ -9,6 +9,8 @@
 export interface Endpoints {
   /** Verifies a password, and returns a token for the header `authorization: Bearer TOKEN`. Needs TLS. */
   "POST login": { body: { user: string; password: string }; reply: { token: string; lifetime_s: number } };
+  /** Revokes the token of the request. After the reply, no node accepts it. Other tokens stay valid. */
+  "POST logout": { body: {}; reply: {} };
   /** Returns the current user, and what this user may see. */
   "GET session": { reply: Session };
   /** Returns the nodes, the traffic, and the problems of nodes and shards. Needs the grant `read cluster`. */

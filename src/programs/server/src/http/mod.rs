@@ -140,7 +140,7 @@ impl HttpPort {
         let uri = head.http.uri.clone();
         let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
         let has_token = head.header(header::AUTHORIZATION).is_some();
-        let has_certificate = head.connection.peer.certificate_name().is_some();
+        let has_certificate = head.connection.peer.certificate().is_some();
 
         if let Err(error) = self.authorize(head).await {
             return refusal(&error, has_token || has_certificate);

@@ -13,6 +13,10 @@
 //! | yes | none, or untouched | the target is *occupied*, because other clients have written the data |
 //! | any | touched and abandoned | an error, until its data has been deleted |
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
 use crate::catalogue::{self, BackupEntry};
 use crate::restore_record::{
     RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
@@ -23,6 +27,9 @@ use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+const RAISE_TIMEOUT: Duration = Duration::from_secs(8);
+const RAISE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The default number of replicas.
 const NODES_PER_RANGE: usize = 3;
@@ -143,7 +150,15 @@ fn chain_of_interrupted<'a>(
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
 async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
     let needed = last.cluster_version;
-    let actual = BackupSource::Cluster(client).cluster_version().await?;
+    let cluster = BackupSource::Cluster(client);
+    let mut actual = cluster.cluster_version().await?;
+
+    // A new cluster begins with the oldest version, and raises it within seconds.
+    let give_up_at = Instant::now() + RAISE_TIMEOUT;
+    while actual < needed && Instant::now() < give_up_at {
+        sleep(RAISE_POLL_INTERVAL).await;
+        actual = cluster.cluster_version().await?;
+    }
     if actual >= needed {
         return Ok(());
     }
