@@ -10,8 +10,10 @@ use kvorum_temporal_server::api::nexus::{
 use kvorum_temporal_server::api::{normal_queue, operator, service as rpc};
 use prost::Message;
 
+use super::security::connect;
 use super::{QUEUE, TemporalConnection, finish, seconds};
 use crate::backups::{Backups, on, test_each_storage};
+use crate::security::SecureCluster;
 use crate::support::{Cluster, TIMEOUT, WITH_TEMPORAL};
 
 async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<(), tonic::Status> {
@@ -55,6 +57,10 @@ async fn call_operation(temporal: &TemporalConnection) -> StartOperationRequest 
             ..Default::default()
         })
         .await;
+    next_request(temporal).await
+}
+
+async fn next_request(temporal: &TemporalConnection) -> StartOperationRequest {
     let namespace = "default".to_owned();
     let task_queue = normal_queue(QUEUE);
     let poll = rpc::PollNexusTaskQueueRequest {
@@ -163,18 +169,9 @@ async fn allow_callers(temporal: &TemporalConnection, key: &str, callers: &str) 
         .expect("updated");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_allowed_namespaces_can_call_an_endpoint() {
-    let cluster = Cluster::start_with(1, 2, &[WITH_TEMPORAL]).await;
-    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
-    temporal.start("refused").await;
-    create_endpoint(&temporal, "shop").await.expect("created");
-    // The list names the target namespace, which must not admit other callers.
-    allow_callers(&temporal, "kvorum.nexus_callers", "default").await;
-    let namespace = "other".to_owned();
-    let operation_id = "standalone".to_owned();
+async fn register_other(temporal: &TemporalConnection) {
     let register = rpc::RegisterNamespaceRequest {
-        namespace: namespace.clone(),
+        namespace: "other".to_owned(),
         workflow_execution_retention_period: seconds(86_400),
         ..Default::default()
     };
@@ -182,21 +179,29 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
         .call::<()>("RegisterNamespace", register)
         .await
         .expect("registered");
+}
+
+/// Starts a standalone operation of the endpoint `shop` in the namespace `other`.
+async fn start_in_other(temporal: &TemporalConnection, id: &str) {
     let start = rpc::StartNexusOperationExecutionRequest {
-        namespace: namespace.clone(),
-        operation_id: operation_id.clone(),
+        namespace: "other".to_owned(),
+        operation_id: id.to_owned(),
         endpoint: "shop".to_owned(),
         service: "orders".to_owned(),
-        operation: "buy".to_owned(),
+        operation: id.to_owned(),
         ..Default::default()
     };
     temporal
         .call::<()>("StartNexusOperationExecution", start)
         .await
         .expect("started");
+}
+
+async fn assert_other_is_refused(temporal: &TemporalConnection) {
+    start_in_other(temporal, "refused").await;
     let poll = rpc::PollNexusOperationExecutionRequest {
-        namespace,
-        operation_id,
+        namespace: "other".to_owned(),
+        operation_id: "refused".to_owned(),
         ..Default::default()
     };
     let polled: rpc::PollNexusOperationExecutionResponse = temporal
@@ -207,6 +212,49 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
         format!("{:?}", polled.outcome).contains("list kvorum.nexus_callers\""),
         "{polled:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_users_an_endpoint_allows_only_its_own_namespace_by_default() {
+    let cluster = SecureCluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
+    let admin = connect(&cluster, Some(("admin", "admin cluster"))).await;
+    let other = connect(&cluster, Some(("other", "write namespace other"))).await;
+    admin.start("own").await;
+    register_other(&admin).await;
+    create_endpoint(&admin, "shop").await.expect("created");
+    assert_other_is_refused(&other).await;
+    let link = call_operation(&admin).await.links.remove(0).url;
+    assert!(link.contains("/workflows/own/"), "{link}");
+
+    // A workflow is refused too, even if its user may do everything.
+    create_endpoint_for(&admin, "bank", "other")
+        .await
+        .expect("created");
+    admin.start("refused").await;
+    admin
+        .run_task(ScheduleNexusOperationCommandAttributes {
+            endpoint: "bank".to_owned(),
+            ..Default::default()
+        })
+        .await;
+    let history = format!("{:?}", admin.run_task(finish()).await.history);
+    assert!(history.contains("UNAUTHORIZED"), "{history}");
+
+    allow_callers(&admin, "kvorum.nexus_callers", "other").await;
+    start_in_other(&other, "listed").await;
+    assert_eq!(next_request(&admin).await.operation, "listed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_allowed_namespaces_can_call_an_endpoint() {
+    let cluster = Cluster::start_with(1, 2, &[WITH_TEMPORAL]).await;
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    temporal.start("refused").await;
+    create_endpoint(&temporal, "shop").await.expect("created");
+    // The list names the target namespace, which must not admit other callers.
+    allow_callers(&temporal, "kvorum.nexus_callers", "default").await;
+    register_other(&temporal).await;
+    assert_other_is_refused(&temporal).await;
 
     allow_callers(&temporal, "kvorum.nexus_callers.shop", "other").await;
     let endpoint = "shop".to_owned();

@@ -15,7 +15,10 @@ use super::{TemporalConnection, coverage, seconds};
 use crate::security::{SecureCluster, assert_denied};
 use crate::support::{TIMEOUT, WITH_TEMPORAL};
 
-async fn connect(cluster: &SecureCluster, user: Option<(&str, &str)>) -> TemporalConnection {
+pub(super) async fn connect(
+    cluster: &SecureCluster,
+    user: Option<(&str, &str)>,
+) -> TemporalConnection {
     let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
     let channel = connector
         .connect(&Connector::endpoint(&cluster.nodes[0].temporal).expect("an address"))

@@ -56,9 +56,16 @@ impl Feature for WorkflowFeature {
         // The host creates an engine for each shard that this node leads. They share the cache, the metrics and the limits.
         let shared_namespaces = namespaces.clone();
         let shared_metrics = metrics.clone();
+        let has_users = node.security.uses_tls();
         let create = move |driver, client| {
             let router = EngineRouter::with_cache(client, shared_namespaces.clone());
-            WorkflowEngine::new(driver, router, shared_metrics.clone(), limits.clone())
+            WorkflowEngine::new(
+                driver,
+                router,
+                shared_metrics.clone(),
+                limits.clone(),
+                has_users,
+            )
         };
         Self {
             namespaces,

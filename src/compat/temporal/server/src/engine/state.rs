@@ -175,6 +175,8 @@ pub struct WorkflowEngine {
     pub(super) indexer: tokio::sync::Mutex<()>,
     /// Held while a Nexus endpoint changes, so that concurrent calls can't exceed the limit for endpoints.
     pub(super) endpoint_changes: tokio::sync::Mutex<()>,
+    /// Whether the node checks users and their permissions.
+    pub(super) has_users: bool,
     pub(super) router: EngineRouter,
     /// By namespace.
     pub(super) routings: Mutex<HashMap<String, ShardRouting>>,
@@ -197,6 +199,7 @@ impl WorkflowEngine {
         router: EngineRouter,
         metrics: Arc<WorkflowMetrics>,
         limits: Arc<EngineLimits>,
+        has_users: bool,
     ) -> Self {
         Self {
             store: driver.shard.store.clone(),
@@ -205,6 +208,7 @@ impl WorkflowEngine {
             unindexed_changes: std::array::from_fn(|_| AtomicU32::new(0)),
             indexer: tokio::sync::Mutex::default(),
             driver,
+            has_users,
             router,
             routings: Mutex::default(),
             waiters: ChangeWaiters::default(),

@@ -4,6 +4,8 @@
 //! kvorum.nexus_callers           = shop,billing    for endpoints without their own list
 //! kvorum.nexus_callers.greetings = *               for the endpoint "greetings"
 //! ```
+//!
+//! Without a list, a cluster with users allows only the target namespace.
 
 use std::collections::BTreeMap;
 
@@ -17,22 +19,27 @@ fn names(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the key of the list that keeps the namespace `caller` from calling an endpoint, or `None` if it may call it.
-/// `data` belongs to the target namespace. Temporal's API can't remove a key, so an empty list counts as missing.
+///
+/// `data` belongs to the target namespace. If it has no list, `is_allowed_by_default` decides. Temporal's API can't remove a key,
+/// so an empty list counts as missing.
 pub fn refusing_list<'d>(
     data: &'d BTreeMap<String, String>,
     endpoint: &str,
     caller: &str,
+    is_allowed_by_default: bool,
 ) -> Option<&'d str> {
+    let find = |key: &str| data.get_key_value(key).filter(|(_, list)| !list.is_empty());
     // The endpoint's own list takes precedence over the general one.
-    let (key, list) = match data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")) {
-        Some((key, list)) if !list.is_empty() => (key, list),
-        _ => data.get_key_value(CALLERS_KEY)?,
+    let Some((key, list)) =
+        find(&format!("{CALLERS_KEY}.{endpoint}")).or_else(|| find(CALLERS_KEY))
+    else {
+        return (!is_allowed_by_default).then_some(CALLERS_KEY);
     };
-    let is_allowed = list.is_empty() || names(list).any(|name| name == "*" || name == caller);
+    let is_allowed = names(list).any(|name| name == "*" || name == caller);
     if is_allowed { None } else { Some(key.as_str()) }
 }
 
-/// Checks the lists in a namespace's data. A misspelled key is an error, because it would leave its endpoints open.
+/// Checks the lists in a namespace's data. A misspelled key is an error, because its list would have no effect.
 pub fn check_caller_lists(data: &BTreeMap<String, String>) -> ApiResult<()> {
     for (key, list) in data
         .iter()
@@ -60,7 +67,7 @@ mod tests {
     #[test]
     fn the_list_of_an_endpoint_replaces_that_of_its_namespace() {
         for (shared, own, allowed) in [
-            ("", "", "a b ab"),
+            ("", "", "ab"),
             ("a, b", "", "a b"),
             ("a", "ab", "ab"),
             ("", "b", "b"),
@@ -73,7 +80,7 @@ mod tests {
             assert_eq!(check_caller_lists(&data), Ok(()));
             let callers = ["a", "b", "ab"]
                 .into_iter()
-                .filter(|caller| refusing_list(&data, "shop", caller).is_none());
+                .filter(|caller| refusing_list(&data, "shop", caller, *caller == "ab").is_none());
             assert_eq!(Vec::from_iter(callers).join(" "), allowed);
         }
     }

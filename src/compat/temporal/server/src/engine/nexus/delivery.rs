@@ -108,7 +108,14 @@ impl WorkflowEngine {
             }
             result => result?,
         };
-        if let Some(key) = refusing_list(&namespace.data, name, &caller.namespace) {
+        // Without users, every client can reach the target's workers directly.
+        let is_allowed_by_default = !self.has_users || caller.namespace == worker.namespace;
+        if let Some(key) = refusing_list(
+            &namespace.data,
+            name,
+            &caller.namespace,
+            is_allowed_by_default,
+        ) {
             let message = format!(
                 "the namespace {:?} may not call the endpoint {name:?}, so this attempt was not sent. An administrator \
                  of the endpoint's target namespace can add it to the list {key}",
