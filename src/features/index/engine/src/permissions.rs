@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
 use kvorum_index_core::{IndexKind, IndexVersionId};
-use kvorum_member::access::RequestAuthorizer;
+use kvorum_member::access::{RequestAuthorizer, lacks};
 use kvorum_member::internal_client::InternalClient;
 use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
@@ -135,6 +135,14 @@ async fn check_version(
 ) -> Result<()> {
     check.any_in(level, GrantScope::Index)?;
     let (name, keys) = lookup.index(id).await?;
-    check.named(level, GrantScope::Index, &name)?;
+    // The request has only the id, so the error must not reveal the name.
+    if !check
+        .user
+        .permissions
+        .allows(level, GrantScope::Index, &name)
+    {
+        let what = format!("the index with the id {}", id.0);
+        return Err(lacks(check.user, level, &what));
+    }
     check.range(Read, &keys)
 }

@@ -67,7 +67,7 @@ impl Feature for SagaFeature {
             };
             match request {
                 Request::SagaCatalogue(request) => sagas.saga_catalogue(request.what.as_ref()),
-                Request::Saga(request) => sagas.saga(request.what.as_ref()).await,
+                Request::Saga(request) => sagas.saga(request).await,
                 _ => check.unrestricted(),
             }
         })

@@ -30,6 +30,7 @@ mod permissions;
 mod process;
 mod reader;
 mod requests;
+mod schedule_guard;
 mod schedules;
 mod service;
 mod start;

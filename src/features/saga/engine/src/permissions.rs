@@ -7,14 +7,17 @@
 //!   parsed, this check comes before that work.
 //! - `unrestricted`: full access to the cluster. It applies to empty requests, and to those that only nodes send.
 
+use bytes::Bytes;
+
 use crate::definition_cache::worker_tasks;
+use crate::schedule_guard::ScheduleGuard;
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope::{Queue, Saga};
 use kvorum_member::access::{RequestAuthorizer, lacks};
 use kvorum_member::internal_client::InternalClient;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1;
-use kvorum_saga_core::{Definition, StepKind, TaskToken};
+use kvorum_saga_core::{Definition, StepKind, TaskToken, check_name};
 use kvorum_types::{Error, Result};
 
 #[derive(Clone, Copy)]
@@ -22,15 +25,6 @@ pub struct SagaAuthorizer<'a> {
     pub check: RequestAuthorizer<'a>,
     /// Finds the names for requests that contain only ids.
     pub client: &'a InternalClient,
-}
-
-/// The result of the check for a schedule that doesn't exist.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum IfMissing {
-    /// The request creates the schedule.
-    Allow,
-    /// The request needs an existing schedule.
-    Fail,
 }
 
 impl SagaAuthorizer<'_> {
@@ -75,9 +69,9 @@ impl SagaAuthorizer<'_> {
         Ok(())
     }
 
-    pub(super) async fn saga(self, what: Option<&v1::saga_request::What>) -> Result<()> {
+    pub(super) async fn saga(self, request: &mut v1::SagaRequest) -> Result<()> {
         use v1::saga_request::What;
-        let Some(what) = what else {
+        let Some(what) = &request.what else {
             return self.check.unrestricted();
         };
         match what {
@@ -100,15 +94,13 @@ impl SagaAuthorizer<'_> {
             What::List(page) => self.list(page.filter.as_ref()),
             What::Schedules(_) => self.check.any_in(Read, Saga),
             What::PutSchedule(schedule) => {
-                self.check.named(
-                    Admin,
-                    Saga,
-                    schedule.start.as_ref().map_or("", |start| &start.name),
-                )?;
-                self.schedule(&schedule.name, IfMissing::Allow).await
+                let saga = schedule.start.as_ref().map_or("", |start| &start.name);
+                self.check.named(Admin, Saga, saga)?;
+                self.schedule(&schedule.name, Some(saga), &mut request.place)
+                    .await
             }
             What::DropSchedule(name) | What::TriggerSchedule(v1::SagaTrigger { name, .. }) => {
-                self.schedule(name, IfMissing::Fail).await
+                self.schedule(name, None, &mut request.place).await
             }
             What::ChildClosed(_)
             | What::StartChild(_)
@@ -159,12 +151,14 @@ impl SagaAuthorizer<'_> {
         ))
     }
 
-    /// Checks that the user may administer the sagas of the stored schedule with this name.
-    async fn schedule(self, name: &str, if_missing: IfMissing) -> Result<()> {
+    /// Checks that the user may administer the sagas of the stored schedule with this name, and restricts the request to
+    /// that schedule through its `place`. `new_saga` is set if the request creates a missing schedule.
+    async fn schedule(self, name: &str, new_saga: Option<&str>, place: &mut Bytes) -> Result<()> {
         self.check.any_in(Admin, Saga)?;
         if self.check.user.permissions.allows_all(Admin, Saga) {
             return Ok(());
         }
+        check_name("the schedule", name)?;
         let schedules = self
             .client
             .get()
@@ -173,19 +167,18 @@ impl SagaAuthorizer<'_> {
             .saga_schedules()
             .await?;
         let found = schedules.into_iter().find(|schedule| schedule.name == name);
-        let name = printable(name.as_bytes());
-        match found.map(|schedule| schedule.start.unwrap_or_default().name) {
-            // Fail here, because the request could affect a schedule that another user is creating at this moment.
-            None if if_missing == IfMissing::Fail => {
-                Err(Error::invalid(format!("there is no schedule {name}")))
-            }
-            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
-                self.check.user,
-                Admin,
-                &format!("the sagas of the schedule {name}"),
-            )),
-            _ => Ok(()),
+        let stored_saga = found.map(|schedule| schedule.start.unwrap_or_default().name);
+        let quoted = printable(name.as_bytes());
+        let Some(saga) = stored_saga.as_deref().or(new_saga) else {
+            return Err(Error::invalid(format!("there is no schedule {quoted}")));
+        };
+        if !self.check.user.permissions.allows(Admin, Saga, saga) {
+            let what = format!("the sagas of the schedule {quoted}");
+            return Err(lacks(self.check.user, Admin, &what));
         }
+        check_name("the saga", saga)?;
+        *place = ScheduleGuard::place(name, saga);
+        Ok(())
     }
 
     /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.

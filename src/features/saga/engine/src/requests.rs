@@ -8,6 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, check_worker};
 use crate::engines::SagaEngines;
+use crate::schedule_guard::ScheduleGuard;
 use crate::start::Starter;
 use crate::transactions;
 use kvorum_memory::CallMemory;
@@ -81,7 +82,7 @@ pub async fn serve(
         }
         what => {
             let engine = engines.host.engine_for(&shard_key)?;
-            run_detached(engine, what, deadline).await?
+            run_detached(engine, ScheduleGuard::new(shard_key), what, deadline).await?
         }
     };
     Ok(v1::SagaReply { what: Some(reply) })
@@ -118,10 +119,15 @@ async fn wait_and_read(
 
 /// Runs a request in a separate Tokio task, so that it completes even if the caller disconnects. Otherwise, workers might
 /// not receive the saga tasks that the request dispatches to them. The request's memory stays reserved until then.
-async fn run_detached(engine: Arc<SagaEngine>, what: What, deadline: Instant) -> Result<Reply> {
+async fn run_detached(
+    engine: Arc<SagaEngine>,
+    guard: ScheduleGuard,
+    what: What,
+    deadline: Instant,
+) -> Result<Reply> {
     let (sender, receiver) = oneshot::channel();
     task::spawn(kvorum_memory::inherit(async move {
-        let reply = run_request(&engine, what, deadline).await;
+        let reply = run_request(&engine, &guard, what, deadline).await;
 
         // If the caller has gone, the task that the reply contains must become ready again.
         if let Err(unsent) = sender.send(reply)
@@ -140,7 +146,12 @@ async fn run_detached(engine: Arc<SagaEngine>, what: What, deadline: Instant) ->
 }
 
 /// Serves a request that changes a saga or a schedule.
-async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Result<Reply> {
+async fn run_request(
+    engine: &SagaEngine,
+    guard: &ScheduleGuard,
+    what: What,
+    deadline: Instant,
+) -> Result<Reply> {
     match what {
         What::Start(start) => {
             check_not_reserved(&start.id)?;
@@ -156,17 +167,17 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
             .map(Reply::Started),
         What::StartChild(child) => child_request(engine, child, deadline).await,
         What::PutSchedule(schedule) => engine
-            .put_schedule(schedule, deadline)
+            .put_schedule(schedule, guard, deadline)
             .await
             .map(Reply::Schedules),
         What::DropSchedule(name) => engine
-            .drop_schedule(&name, deadline)
+            .drop_schedule(&name, guard, deadline)
             .await
             .map(Reply::Schedules),
         What::TriggerSchedule(trigger) => {
             let request = parse_request_id("request_id", &trigger.request_id)?;
             engine
-                .trigger_schedule(&trigger.name, request, deadline)
+                .trigger_schedule(&trigger.name, request, guard, deadline)
                 .await
                 .map(Reply::Schedules)
         }

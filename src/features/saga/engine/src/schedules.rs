@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::schedule_guard::ScheduleGuard;
 use crate::wire::{schedule_to_proto, scheduled_start};
 use kvorum_memory::ComputeLimiter;
 use kvorum_protocol::v1;
@@ -82,6 +83,7 @@ impl SagaEngine {
     pub async fn put_schedule(
         &self,
         request: v1::SagaSchedule,
+        guard: &ScheduleGuard,
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
         let spec = spec_from_proto(&request)?;
@@ -93,7 +95,8 @@ impl SagaEngine {
             None => Schedule::new(spec, now_ms).map(Some),
             Some(mut schedule) => schedule.update(spec, now_ms).map(|()| Some(schedule)),
         };
-        self.change_schedule(&request.name, change, deadline).await
+        self.change_schedule(&request.name, guard, change, deadline)
+            .await
     }
 
     /// Deletes a schedule. Sagas that it has started are not affected.
@@ -101,9 +104,15 @@ impl SagaEngine {
     /// # Errors
     ///
     /// Errors from reads and commits are passed on.
-    pub async fn drop_schedule(&self, name: &str, deadline: Instant) -> Result<v1::SagaSchedules> {
+    pub async fn drop_schedule(
+        &self,
+        name: &str,
+        guard: &ScheduleGuard,
+        deadline: Instant,
+    ) -> Result<v1::SagaSchedules> {
         check_name("the schedule", name)?;
-        self.change_schedule(name, |_, _| Ok(None), deadline).await
+        self.change_schedule(name, guard, |_, _| Ok(None), deadline)
+            .await
     }
 
     /// Starts a run of a schedule now. `request` identifies the request: repeating it doesn't start a second
@@ -117,6 +126,7 @@ impl SagaEngine {
         &self,
         name: &str,
         request: u128,
+        guard: &ScheduleGuard,
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
         check_name("the schedule", name)?;
@@ -129,7 +139,7 @@ impl SagaEngine {
             schedule.trigger(name, request, now_ms)?;
             Ok(Some(schedule))
         };
-        self.change_schedule(name, trigger, deadline).await
+        self.change_schedule(name, guard, trigger, deadline).await
     }
 
     /// Starts a run of a locked schedule if one is due.
@@ -236,6 +246,7 @@ impl SagaEngine {
     async fn change_schedule(
         &self,
         name: &str,
+        guard: &ScheduleGuard,
         change: impl FnOnce(Option<Schedule>, u64) -> Result<Option<Schedule>>,
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
@@ -246,6 +257,7 @@ impl SagaEngine {
         let _lock =
             tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;
+        guard.check(name, loaded.value.as_ref())?;
         let existed = loaded.value.is_some();
         let old = loaded.value.take();
         loaded.value = search(&self.searches.clients, deadline, || {

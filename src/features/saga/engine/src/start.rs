@@ -224,8 +224,15 @@ fn check_same_start(
     if is_same {
         return Ok(());
     }
+    // The caller may lack the permission for the other definition.
+    if existing.name != start.name {
+        return Err(Error::invalid(format!(
+            "saga id {:?} is in use by a saga with another definition; use another id",
+            start.id
+        )));
+    }
     Err(Error::invalid(format!(
-        "saga id {:?} is in use by a saga of {} version {} with another definition, input or parent; use \
+        "saga id {:?} is in use by a saga of {} version {} with another version, input or parent; use \
          another id",
         start.id, existing.name, existing.version
     )))
