@@ -476,17 +476,17 @@ async fn permissions_apply_to_any_range_and_can_be_write_only() {
         assert_eq!(success(etcdctl(&cluster, ada, allowed)), output);
     }
     let root = cluster.client("root").await;
-    let lease = root
-        .connection()
-        .grant_lease(std::time::Duration::from_secs(600))
-        .await
-        .expect("granted")
-        .id;
-    let attach = format!("put x 1 --lease {lease:x}");
-    success(etcdctl(&cluster, ada, &attach));
-    root.put_with_lease("secret", "", LeaseId(lease))
+    // A key can be attached to a lease without an owner, until that has a key which the user may not write.
+    let grant = kvorum_protocol::v1::lease_request::What::GrantTtlMs(600_000);
+    for (owner, id) in [("*", 1), ("", 2)] {
+        let granted = root.connection().lease_request_as(owner, id, grant);
+        granted.await.expect("granted");
+    }
+    success(etcdctl(&cluster, ada, "put x 1 --lease 1"));
+    root.put_with_lease("secret", "", LeaseId(1))
         .await
         .expect("written");
+    success(etcdctl(&cluster, ada, "put x 2 --lease 1"));
     for denied in [
         "put key2 1",
         "get d",
@@ -495,7 +495,8 @@ async fn permissions_apply_to_any_range_and_can_be_write_only() {
         "get x",
         "put x 2 --prev-kv",
         "del x --prev-kv",
-        &attach,
+        "put y 1 --lease 1",
+        "put y 1 --lease 2",
     ] {
         assert_permission_denied(etcdctl(&cluster, ada, denied));
     }

@@ -3,7 +3,8 @@
 use kvorum::client::{
     IndexKind, IndexSpec, LeaseId, SagaFilter, SagaStart, SagaStatus, ScanOptions, SubscribeOptions,
 };
-use kvorum_protocol::v1;
+use kvorum_protocol::{convert, v1};
+use kvorum_types::KeyRange;
 use tokio_util::sync::CancellationToken;
 
 use super::{SecureCluster, assert_denied};
@@ -120,11 +121,31 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
     );
     assert_denied(shop.query("bank_coins").page().await, "bank_coins");
 
+    let record = bank.connection().indexes().await.expect("listed").remove(0);
+    let by_id = shop.connection().index_progress(record.id, 1).await;
+    assert_denied(by_id, "the index with the id");
+
+    // The name of this sink matches the grant of the shop. Its checkpoint would survive a reset.
+    let open_sink = |prefix: &'static str| {
+        v1::consumer_request::What::Open(v1::OpenConsumer {
+            name: "shop_copy".into(),
+            ranges: vec![convert::range_to_proto(KeyRange::prefix(prefix))],
+            reset: true,
+            sink: Some(v1::SinkReport {
+                state: "starting".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        })
+    };
+    let root = cluster.client("root").await;
+    let opened = root.connection().consumer_request(open_sink("bank/"));
+    opened.await.expect("opened");
+    let reset = shop.connection().consumer_request(open_sink("shop/"));
+    assert_denied(reset.await, "all keys of the consumer");
+
     // The name of this index matches the grant of the shop, but its keys don't.
-    cluster
-        .client("root")
-        .await
-        .indexes()
+    root.indexes()
         .ensure(index("shop_all", ""))
         .await
         .expect("allowed");
@@ -153,6 +174,12 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
         .expect("allowed");
 
     assert_denied(shop.sagas().get("transfer-1").await, "transfer-1");
+    let taken = shop.sagas().start(SagaStart::new("shop", "transfer-1"));
+    let taken = taken.await.expect_err("the id is in use").message;
+    assert!(
+        taken.contains("in use") && !taken.contains("bank"),
+        "{taken}"
+    );
     assert_denied(shop.sagas().cancel("transfer-1", "").await, "transfer-1");
     assert_denied(shop.sagas().poll_tasks("bank", "worker", 1).await, "queue");
     assert_denied(
@@ -228,9 +255,10 @@ async fn users_see_and_change_only_their_own_leases() {
     assert_denied(bob.leases().keep_alive(lease).await, "another user");
     assert_denied(bob.leases().revoke(lease).await, "another user");
     assert_denied(bob.leases().get(lease).await, "another user");
-    // An export or a sink needs the remaining time of the leases of all keys that it reads.
-    let remaining = bob.connection().remaining_lease_times([lease.0].into());
-    assert!(remaining.await.expect("read").contains_key(&lease.0));
+    assert_denied(
+        bob.put_with_lease("bob/key", "", lease).await,
+        "another user",
+    );
     assert_denied(
         ada.put_with_lease("bob/key", "", lease).await,
         "no write permission",
@@ -254,6 +282,18 @@ async fn users_see_and_change_only_their_own_leases() {
             .as_deref(),
         Some("ada")
     );
+    // An export or a sink needs the remaining time of the leases of all keys that it reads, but not of others.
+    let bob_sees_time = async || {
+        let remaining = bob.connection().remaining_lease_times([lease.0].into());
+        remaining.await.expect("read").contains_key(&lease.0)
+    };
+    assert!(!bob_sees_time().await);
+    root.put_with_lease("bob/key", "", lease)
+        .await
+        .expect("written");
+    assert!(bob_sees_time().await);
+    bob.delete("bob/key").await.expect("deleted");
+
     assert_denied(ada.leases().revoke(lease).await, "may not delete");
     assert_eq!(
         root.leases()
@@ -299,6 +339,13 @@ async fn users_see_and_change_only_their_own_leases() {
             .is_empty()
     );
     assert_denied(bob.leases().revoke(LeaseId(2)).await, "may not delete");
+    assert_denied(
+        bob.put_with_lease("bob/key", "", LeaseId(2)).await,
+        "all keys of lease 2",
+    );
+    ada.put_with_lease("ada/other", "", LeaseId(2))
+        .await
+        .expect("written");
     assert!(
         ada.leases()
             .revoke(LeaseId(2))

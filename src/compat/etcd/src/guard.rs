@@ -1,14 +1,12 @@
 //! The checks that precede a write: alarms, and those of etcd's permissions that kvorum's own requests don't have.
 //!
-//! A write normally runs with the caller's permissions, and kvorum checks its keys. Two rules of etcd need more:
-//!
-//! - To add a key to another user's lease, the caller must be allowed to write the other keys of this lease.
-//! - A *write-only* grant allows writes without reads. But to execute a write of etcd, even a deletion, this node must
-//!   read the keys. So the keys are checked here, and the write then runs as an *elevated* call, which has the node's
-//!   own permissions.
+//! A write normally runs with the caller's permissions, and kvorum checks its keys and leases. But a *write-only* grant
+//! allows writes without reads, and to execute a write of etcd, even a deletion, this node must read the keys. So the keys
+//! and leases are checked here, and the write then runs as an *elevated* call, which has the node's own permissions.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use tonic::Status;
 
 use crate::call::EtcdCall;
@@ -18,8 +16,7 @@ use crate::pb::TxnRequest;
 use crate::pb::request_op::Request;
 use crate::semantics;
 use kvorum_access::{AccessLevel, GrantScope};
-use kvorum_gateway::{CallRoute, UserPermissions};
-use kvorum_protocol::v1::lease_request::What;
+use kvorum_gateway::{CallRoute, UserPermissions, check_attachment};
 use kvorum_types::KeyRange;
 
 /// Checks a put or a deletion. Returns the elevated call that must execute it, or `None` if `call` itself executes it.
@@ -29,14 +26,14 @@ pub async fn check_write(
     operation: impl FnOnce() -> Request,
 ) -> Result<Option<EtcdCall>, Status> {
     call.check_alarms(needs_space).await?;
-    if !is_limited(call) {
+    if !needs_elevation(call) {
         return Ok(None);
     }
     let request = TxnRequest {
         success: vec![operation().into()],
         ..TxnRequest::default()
     };
-    Box::pin(authorize(call, &request)).await
+    Box::pin(elevate(call, &request)).await.map(Some)
 }
 
 /// Like [`check_write`], for a transaction.
@@ -50,8 +47,8 @@ pub async fn check_txn(call: &EtcdCall, request: &TxnRequest) -> Result<Option<E
     if has_put || has_delete {
         call.check_alarms(has_put).await?;
     }
-    if is_limited(call) {
-        Box::pin(authorize(call, request)).await
+    if needs_elevation(call) {
+        Box::pin(elevate(call, request)).await.map(Some)
     } else {
         Ok(None)
     }
@@ -76,21 +73,23 @@ fn may_write_all(call: &EtcdCall, user: &UserPermissions) -> bool {
         .allows_range(AccessLevel::Write, &call.prefix().stored_range(&all_keys()))
 }
 
-/// Whether the caller lacks the permission to write some keys. Other callers satisfy both of etcd's rules anyway.
-fn is_limited(call: &EtcdCall) -> bool {
-    call.admitted.is_restricted() && !may_write_all(call, &call.admitted.user)
+/// Whether the caller can write some keys only with an elevated call.
+fn needs_elevation(call: &EtcdCall) -> bool {
+    let user = &call.admitted.user;
+    let mut grants = user.permissions.grants().iter();
+    grants.any(|grant| grant.scope == GrantScope::WriteOnlyRange) && !may_write_all(call, user)
 }
 
-/// Checks the leases of a request. For a caller with write-only grants, also checks all keys, and returns an elevated
-/// call. Returns `None` for other callers.
-async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
-    let mut leases = BTreeSet::new();
+/// Checks all keys and leases of a request, and returns an elevated call.
+async fn elevate(call: &EtcdCall, request: &TxnRequest) -> Result<EtcdCall, Status> {
+    let mut keys_by_lease: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
     // The keys whose previous values the response contains. They count as read.
     let mut returned = Vec::new();
     request.visit_operations(|operation| match operation {
         Request::RequestPut(put) => {
             if put.lease != 0 {
-                leases.insert(put.lease.cast_unsigned());
+                let keys = keys_by_lease.entry(put.lease.cast_unsigned()).or_default();
+                keys.push(call.prefix().stored(&put.key));
             }
             if put.prev_kv {
                 returned.push(KeyRange::single(put.key.clone()));
@@ -101,17 +100,6 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
         }
         _ => {}
     });
-    for lease in leases {
-        check_lease(call, lease).await?;
-    }
-
-    let grants = call.admitted.user.permissions.grants();
-    let has_write_only_grant = grants
-        .iter()
-        .any(|grant| grant.scope == GrantScope::WriteOnlyRange);
-    if !has_write_only_grant {
-        return Ok(None);
-    }
 
     let mut keys = semantics::accessed_keys(request);
     keys.reads.extend(returned);
@@ -121,7 +109,15 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
 
     let mut elevated = call.clone();
     elevated.client = call.admitted.node.client().await.or_status()?;
-    Ok(Some(elevated))
+    for (lease, keys) in keys_by_lease {
+        let admitted = &call.admitted;
+        let audit = admitted.node.audit();
+        check_attachment(&elevated.client, &admitted.user, lease, &keys)
+            .await
+            .map_err(|error| audit.denied(&admitted.caller, admitted.head.path(), error))
+            .or_status()?;
+    }
+    Ok(elevated)
 }
 
 /// Merges overlapping ranges, and adds the prefix of the stored keys.
@@ -130,30 +126,4 @@ fn stored_ranges(call: &EtcdCall, ranges: Vec<KeyRange>) -> Vec<KeyRange> {
         .iter()
         .map(|range| call.prefix().stored_range(range))
         .collect()
-}
-
-/// As in etcd, a user may add a key to another user's lease only with the permission to write its other keys.
-async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
-    let client = call.admitted.node.client().await.or_status()?;
-    let leases = client
-        .connection()
-        .lease_request(id, What::GetWithKeys(false))
-        .await
-        .or_status()?
-        .leases;
-    // The list has the lease without its keys, or is empty if the lease doesn't exist. Then there is nothing to check.
-    let user = &call.admitted.user.account;
-    if leases.iter().all(|lease| lease.owner == *user) {
-        return Ok(());
-    }
-
-    let keys = client
-        .connection()
-        .lease(id)
-        .await
-        .or_status()?
-        .unwrap_or_default()
-        .keys;
-    let keys: Vec<KeyRange> = keys.into_iter().map(KeyRange::single).collect();
-    call.check_keys(&[], &keys).await
 }

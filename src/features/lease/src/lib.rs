@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timers::add_attachments;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_gateway::check_attachment;
 use kvorum_member::access::RequestAuthorizer;
 use kvorum_member::{Feature, FeatureContext, unknown_request};
 use kvorum_protocol::convert::range_to_proto;
@@ -43,6 +44,7 @@ use kvorum_protocol::lease::not_found;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
+use kvorum_protocol::{v1, validate};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Condition, Error, Expect, KeyRange, RequestId, Result, Timestamp, TxnWrite};
@@ -104,7 +106,8 @@ impl Feature for LeaseFeature {
         Box::pin(async move {
             let Request::Lease(request) = request else {
                 // The only other request asks for the remaining times of leases.
-                return check.any_in(AccessLevel::Read, GrantScope::Keys);
+                check.any_in(AccessLevel::Read, GrantScope::Keys)?;
+                return self.omit_unrelated(&check.user.permissions, request).await;
             };
             // The lessor checks that the lease belongs to this user.
             request.user = check.user.account.clone();
@@ -130,6 +133,34 @@ impl Feature for LeaseFeature {
                 },
                 GrantScope::Keys,
             )
+        })
+    }
+
+    fn authorize_commit<'a>(
+        &'a self,
+        check: RequestAuthorizer<'a>,
+        commit: &'a v1::CommitRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut keys_by_lease: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
+            for write in &commit.writes {
+                if let Some(v1::write::Write::LeasedPut(put)) = &write.write {
+                    let keys = keys_by_lease.entry(put.lease).or_default();
+                    keys.push(put.key.clone());
+                }
+            }
+            if keys_by_lease.is_empty() {
+                return Ok(());
+            }
+
+            // The checks read the keys, so the request must be within its limits.
+            validate::commit(commit)?;
+            let timeout = validate::header(commit.header.as_ref())?.deadline;
+            let client = self.node.client_until(Instant::now() + timeout).await?;
+            for (lease, keys) in keys_by_lease {
+                check_attachment(&client, check.user, lease, &keys).await?;
+            }
+            Ok(())
         })
     }
 

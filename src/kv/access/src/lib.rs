@@ -11,12 +11,14 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod boundaries;
 mod grant;
 mod identity;
 mod logouts;
 mod permissions;
 mod rules;
 
+pub use boundaries::HiddenKeys;
 pub use grant::{AccessLevel, Grant, GrantScope};
 pub use identity::{AcceptedCertificates, KeyFingerprint, UserIdentity, name_of_account};
 pub use logouts::{Logout, RevokedTokens, TokenId};

@@ -85,6 +85,11 @@ impl Permissions {
         }
     }
 
+    /// The keys that the user may read, as sorted ranges.
+    pub fn readable(&self) -> &[KeyRange] {
+        &self.readable
+    }
+
     /// The keys that the user may write, but not necessarily read.
     pub fn changeable(&self) -> &[KeyRange] {
         &self.changeable

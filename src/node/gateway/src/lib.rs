@@ -30,6 +30,7 @@ mod call;
 mod messages;
 
 mod layers;
+mod leases;
 mod port;
 
 mod grpc;
@@ -44,6 +45,7 @@ pub use file_budget::FileBudget;
 pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
 pub use json::{JsonScan, http_status};
 pub use layers::PortHandler;
+pub use leases::check_attachment;
 pub use messages::{
     FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, finish_frame,
     frame,

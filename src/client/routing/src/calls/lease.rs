@@ -126,7 +126,7 @@ impl Connection {
         Ok(self.lease_request(0, What::List(true)).await?.leases)
     }
 
-    /// Returns the remaining times of those leases that are running, regardless of their owners. Ignores the id 0.
+    /// Returns the remaining times of those leases that are running, and have had a key that the user may read. Ignores the id 0.
     pub async fn remaining_lease_times(
         &self,
         ids: BTreeSet<u64>,

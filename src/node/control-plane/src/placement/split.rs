@@ -23,7 +23,7 @@ use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
 use kvorum_shard as shard;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, Expect, Expiry, Operation, Outcome, Result, ShardId};
+use kvorum_types::{Error, Expect, Expiry, Operation, Outcome, Refusal, Result, ShardId};
 
 /// The ID of a new shard is this number plus the value of the counter [`keyspace::SPLIT_COUNTER`]. The
 /// initial shards of a cluster have lower IDs.
@@ -75,6 +75,13 @@ pub async fn split(
     let deadline = Instant::now() + SPLIT_TIMEOUT;
     let new = match replica.execute(request, &operation, deadline).await? {
         Outcome::Split { child } => child,
+        // Users who may not read the key see this error in the list of shards.
+        Outcome::Refused(Refusal::InvalidSplitKey { .. }) => {
+            return Err(Error::invalid(
+                "the shard can't be split at the chosen key: the shard already begins there, or the rows around this \
+                 key must stay together. Nothing was changed",
+            ));
+        }
         Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
         other => {
             return Err(Error::corrupt(format!(

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
+use kvorum_access::AccessLevel;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement::{self, comparison};
-use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
-use kvorum_member::cluster_map;
+use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, UserPermissions, lacks};
 use kvorum_member::member::Member;
+use kvorum_member::{access, cluster_map};
 
 use kvorum_multiraft::{AppliedRecord, Group};
 use kvorum_platform::task;
@@ -41,11 +42,15 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
             let member = call.state.core.member()?;
             // A client stays with the cluster of its first map.
             member.check_no_foreign_cluster()?;
-            cluster_map::read(&member).await
+            let mut map = cluster_map::read(&member).await?;
+            access::filter_map(&call.user.permissions, &mut map);
+            Ok(map)
         })
         .route(CallRoute::STATUS)
         .unary("GetStatus", |call, _: v1::GetStatusRequest| async move {
-            Ok(call.state.core.status())
+            let mut status = call.state.core.status();
+            access::filter_status(&call.user.permissions, &mut status);
+            Ok(status)
         })
         .route(CallRoute::READ_CLUSTER)
         .unary("GetDiagnostics", diagnostics)
@@ -78,9 +83,10 @@ async fn get_placement(
     _: v1::GetPlacementRequest,
 ) -> Result<v1::GetPlacementReply> {
     let member = call.state.core.member()?;
-    let Protobuf(reply) = member
+    let Protobuf(mut reply) = member
         .call_system_leader(placement::GET_PLACEMENT, &())
         .await?;
+    access::filter_placed_shards(&call.user.permissions, &mut reply.shards);
     Ok(reply)
 }
 
@@ -160,6 +166,7 @@ async fn change_placement(
     call: ClusterCall,
     request: v1::ChangePlacementRequest,
 ) -> Result<v1::ChangePlacementReply> {
+    call.check(&|user| check_split_key(user, &request)).await?;
     let request = Protobuf(request);
     let change = async {
         let member = call.state.core.member()?;
@@ -177,6 +184,18 @@ async fn change_placement(
         }
         _ => change.await,
     }
+}
+
+/// A split fails if its key is outside the shard. So a user who could choose any key could search for hidden boundaries.
+fn check_split_key(user: &UserPermissions, request: &v1::ChangePlacementRequest) -> Result<()> {
+    if let Some(v1::change_placement_request::What::SplitShard(split)) = &request.what
+        && let Some(at) = &split.at
+        && !user.permissions.allows_key(AccessLevel::Read, at)
+    {
+        let what = format!("the key {}", convert::printable(at));
+        return Err(lacks(user, AccessLevel::Read, &what));
+    }
+    Ok(())
 }
 
 async fn replica_scan(

@@ -208,6 +208,13 @@ impl RequestAuthorizer<'_> {
         }
     }
 
+    /// Checks the reset of an existing sink. Its checkpoint survives the reset, and can contain a key of its old ranges.
+    pub(crate) fn reset_sink(self, old: &v1::ConsumerRecord) -> Result<()> {
+        let is_allowed = self.read_subscribed(&old.ranges).is_ok();
+        let describe = || format!("all keys of the consumer {}", old.name);
+        self.require(is_allowed, Read, describe)
+    }
+
     fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
         use v1::backup_request::What;
         match what {

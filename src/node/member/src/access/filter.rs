@@ -4,10 +4,13 @@ use bytes::Bytes;
 
 use super::check::RequestAuthorizer;
 use kvorum_access::AccessLevel::Read;
-use kvorum_access::{GrantScope, Permissions};
+use kvorum_access::{GrantScope, HiddenKeys, Permissions};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
-use kvorum_types::Error;
+use kvorum_types::{Error, Moved, ShardDescriptor};
+
+/// The share of a user's redirects that omit the leader: see [`sometimes_omit_leader`].
+const REFRESHING_REDIRECTS: f64 = 0.25;
 
 /// Removes the entries of lists that the user may not read. `is_list` is true if the request asked for all consumers.
 pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Reply) {
@@ -35,9 +38,69 @@ pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Rep
     }
 }
 
+/// Hides the boundaries in the shard map that the user may not read.
+pub fn filter_map(permissions: &Permissions, map: &mut v1::GetMapReply) {
+    let shards = map.shards.iter_mut().flat_map(|placed| &mut placed.shard);
+    hide_boundaries(permissions, shards.map(|it| (&mut it.start, &mut it.end)));
+}
+
+/// Like [`filter_map`], for the replicas of a node.
+pub fn filter_status(permissions: &Permissions, status: &mut v1::GetStatusReply) {
+    let replicas = status.replicas.iter_mut();
+    let shards = replicas.flat_map(|replica| &mut replica.shard);
+    hide_boundaries(permissions, shards.map(|it| (&mut it.start, &mut it.end)));
+}
+
+/// Like [`filter_map`], for the report of the placement driver.
+pub fn filter_placed_shards(permissions: &Permissions, shards: &mut [v1::PlacedShard]) {
+    let ranges = shards.iter_mut().map(|it| (&mut it.start, &mut it.end));
+    hide_boundaries(permissions, ranges);
+}
+
+fn hide_boundaries<'a>(
+    permissions: &Permissions,
+    ranges: impl Iterator<Item = (&'a mut Bytes, &'a mut Option<Bytes>)>,
+) {
+    let Some(hidden) = HiddenKeys::of(permissions) else {
+        return;
+    };
+    let boundaries = ranges.flat_map(|(start, end)| std::iter::once(start).chain(end));
+    hidden.replace(boundaries.collect());
+}
+
+/// Makes a client that is redirected again and again fetch the shard map, as it does after a redirect without a leader.
+///
+/// A map with hidden boundaries is wrong for keys that its user is granted later. The epochs of the shards are unchanged,
+/// so the client ignores the ranges in redirects. A node can't tell such a client from one that has only missed an election.
+pub fn sometimes_omit_leader(error: &mut Error) {
+    if let Some(moved) = &mut error.moved
+        && rand::random_bool(REFRESHING_REDIRECTS)
+    {
+        moved.leader = None;
+    }
+}
+
+/// Removes the keys that the user may not read from an error.
+pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
+    if let Some(moved) = &mut error.moved {
+        narrow_hint(permissions, moved);
+    }
+    without_hidden_conflict(permissions, error)
+}
+
+fn narrow_hint(permissions: &Permissions, moved: &mut Moved) {
+    let Some(hidden) = HiddenKeys::of(permissions) else {
+        return;
+    };
+    moved.shard = moved.shard.take().and_then(|shard| {
+        let range = hidden.narrow(&shard.range)?;
+        Some(ShardDescriptor { range, ..shard })
+    });
+}
+
 /// Removes the key of a conflict if the user may not read it. It can be the start of a range that another
 /// transaction has locked, or the other key of a duplicate.
-pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
+fn without_hidden_conflict(permissions: &Permissions, mut error: Error) -> Error {
     let Some(conflict) = &mut error.conflict else {
         return error;
     };

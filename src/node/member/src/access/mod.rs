@@ -24,7 +24,10 @@ mod filter;
 pub use cache::RulesCache;
 pub use check::RequestAuthorizer;
 pub use delegation::DelegatedClients;
-pub use filter::{filter_error, filter_reply};
+pub use filter::{
+    filter_error, filter_map, filter_placed_shards, filter_reply, filter_status,
+    sometimes_omit_leader,
+};
 pub use kvorum_gateway::{UserPermissions, lacks};
 pub use login::PasswordAuthenticator;
 pub use quotas::Quotas;

@@ -23,6 +23,7 @@ use super::reply_memory::{self, ReplyEstimate, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use crate::access::{self, Quotas, RequestAuthorizer, RulesCache, UserPermissions};
 use crate::measurements::{TrafficClass, now_unix_ms};
+use kvorum_access::AccessLevel;
 use kvorum_gateway::{Caller, ConcurrencyLimit, Principal, RulesFreshness};
 
 use kvorum_protocol::trace::{self, TRACE_TARGET};
@@ -140,7 +141,21 @@ impl RequestAdmission {
             // The quota may have changed since the session was admitted.
             reply_memory::set_quota(user.memory_quota_bytes());
         }
-        self.authorize(&user, &mut request).await.map_err(denied)?;
+        let filter = |error| {
+            let mut error = access::filter_error(&user.permissions, error);
+            // The clients inside nodes have the complete map, and so has root.
+            if !is_delegated && matches!(caller.principal, Principal::User { .. }) {
+                access::sometimes_omit_leader(&mut error);
+            }
+            error
+        };
+        if let Err(error) = self.authorize(&user, &mut request).await {
+            let error = filter(denied(error));
+            if is_delegated {
+                return Err(without_range(&user, &request, error));
+            }
+            return Err(error);
+        }
 
         // A request that only waits is authorised again afterwards. `Request::Feature` is excluded: it may change data,
         // so its reply must never be replaced with a denial.
@@ -174,7 +189,7 @@ impl RequestAdmission {
         }
 
         // Remove what the user may not see.
-        let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
+        let mut reply = result.map_err(filter)?;
         access::filter_reply(RequestAuthorizer { user: &user }, is_list, &mut reply);
         if let Some(feature) = feature {
             feature.filter_reply(&user.permissions, &mut reply);
@@ -198,16 +213,28 @@ impl RequestAdmission {
             return feature.authorize(check, request).await;
         }
 
-        // A commit can also contain operations for features, which these check themselves.
         check.request(request)?;
+        if let Some(name) = reset_sink(request) {
+            Box::pin(self.authorize_reset(check, name)).await?;
+        }
+
+        // A commit can also contain operations and writes for features, which these check themselves.
         if let Request::Commit(commit) = request
-            && kvorum_protocol::feature::has_operations(commit)
+            && (kvorum_protocol::feature::has_operations(commit) || has_leased_put(commit))
         {
             for feature in features.all() {
                 feature.authorize_commit(check, commit).await?;
             }
         }
         Ok(())
+    }
+
+    async fn authorize_reset(&self, check: RequestAuthorizer<'_>, sink: &str) -> Result<()> {
+        let client = self.dispatcher.node.client.get().await?;
+        match client.connection().find_consumer(sink).await? {
+            Some(old) => check.reset_sink(&old),
+            None => Ok(()),
+        }
     }
 
     /// Executes a request within the limits for writes and for memory. The dispatcher has its own limits for reads.
@@ -326,6 +353,38 @@ fn counted_class(
         }
         _ => Some(class),
     }
+}
+
+/// Removes the range from the denial of a delegated request. The forwarding node has cut it at the boundaries of shards.
+fn without_range(user: &UserPermissions, request: &Request, error: Error) -> Error {
+    if error.kind != ErrorKind::Denied {
+        return error;
+    }
+    let level = match request {
+        Request::ScanPage(page) if page.lock_owner.is_empty() => AccessLevel::Read,
+        Request::ChangesPage(_) => AccessLevel::Read,
+        Request::ScanPage(_) => AccessLevel::Write,
+        Request::Lock(lock) if lock.range.is_some() => AccessLevel::Write,
+        _ => return error,
+    };
+    access::lacks(user, level, "all keys in the requested range")
+}
+
+/// Returns the name of the sink that a request resets, if any.
+fn reset_sink(request: &Request) -> Option<&str> {
+    if let Request::Consumer(consumer) = request
+        && let Some(v1::consumer_request::What::Open(open)) = &consumer.what
+        && open.reset
+        && open.sink.is_some()
+    {
+        return Some(&open.name);
+    }
+    None
+}
+
+fn has_leased_put(commit: &v1::CommitRequest) -> bool {
+    let is_leased = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
+    commit.writes.iter().any(is_leased)
 }
 
 fn lists_consumers(request: &Request) -> bool {

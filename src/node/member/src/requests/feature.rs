@@ -103,7 +103,7 @@ pub trait Feature: Send + Sync + 'static {
     /// Removes the parts of a reply that the user may not read.
     fn filter_reply(&self, _permissions: &Permissions, _reply: &mut Reply) {}
 
-    /// Checks the permissions for the feature's operations in a commit.
+    /// Checks the permissions for the feature's operations in a commit. Also called if the commit has a put with a lease.
     fn authorize_commit<'a>(
         &'a self,
         _check: RequestAuthorizer<'a>,

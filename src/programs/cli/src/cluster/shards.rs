@@ -209,39 +209,40 @@ pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliErr
 enum ShardGoal {
     /// The shard has a voter on the node `to`, and none on the node `from`.
     Moved { from: u64, to: u64 },
-    /// The shard has shrunk, and a new shard with a leader begins where it now ends.
+    /// A new shard with a leader begins where the shard ends.
     Split,
-    /// The shard has grown.
+    /// The shard has absorbed its right neighbour.
     Merged,
 }
 
 impl ShardGoal {
-    /// Compares a shard as it was `before` the change with its state in `placement`.
-    fn is_reached(self, before: &PlacedShard, placement: &GetPlacementReply) -> bool {
-        let Some([shard, following @ ..]) = shards_from(placement, before.id) else {
+    /// Compares the shard `id` as it was `before` the change with its state in `placement`.
+    ///
+    /// The placeholders for hidden boundaries differ between reports, so only ids are compared across them.
+    fn is_reached(
+        self,
+        id: u64,
+        before: &GetPlacementReply,
+        placement: &GetPlacementReply,
+    ) -> bool {
+        let Some([shard, following @ ..]) = shards_from(placement, id) else {
             return false;
         };
+        let next = following.first();
+        let has_no_gap = shard.end.as_ref() == next.map(|next| &next.start);
         match self {
             Self::Moved { from, to } => shard.voters.contains(&to) && !shard.voters.contains(&from),
             Self::Split => {
-                let Some(new) = following.first() else {
+                let is_new = |next: &PlacedShard| shards_from(before, next.id).is_none();
+                has_no_gap && next.is_some_and(|next| is_new(next) && next.leader != 0)
+            }
+            Self::Merged => {
+                let Some([_, neighbour, ..]) = shards_from(before, id) else {
                     return false;
                 };
-                ends_before(shard, before)
-                    && shard.end.as_ref() == Some(&new.start)
-                    && new.leader != 0
+                has_no_gap && shards_from(placement, neighbour.id).is_none()
             }
-            Self::Merged => ends_before(before, shard),
         }
-    }
-}
-
-/// Returns whether the range of `a` ends at a lower key than the range of `b`.
-fn ends_before(a: &PlacedShard, b: &PlacedShard) -> bool {
-    match (&a.end, &b.end) {
-        (Some(a_end), Some(b_end)) => a_end < b_end,
-        (Some(_), None) => true,
-        (None, _) => false,
     }
 }
 
@@ -264,12 +265,12 @@ async fn change_shard(
     if options.dry_run || options.no_wait {
         return print_steps(context, &next, options.dry_run);
     }
-    let (Some([shard_before, ..]), Some(step)) = (shards_from(&before, id), next.first()) else {
+    let (Some(_), Some(step)) = (shards_from(&before, id), next.first()) else {
         return print_steps(context, &next, options.dry_run);
     };
 
     wait(context, step, |placement| {
-        goal.is_reached(shard_before, placement)
+        goal.is_reached(id, &before, placement)
     })
     .await?;
     let text = format!("done: shard {}: {}", step.shard, step.action);

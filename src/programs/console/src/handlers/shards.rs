@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::cluster::ShardsReport;
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty, non_zero};
+use kvorum_member::access::filter_placed_shards;
 use kvorum_protocol::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, Timestamp};
@@ -60,6 +61,9 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     }
 
     let placement = &report.placement;
+    let mut shards = placement.shards.clone();
+    filter_placed_shards(&request.caller.user.permissions, &mut shards);
+
     let event = |event: &v1::PlacementEvent| {
         let step = event.step.clone().unwrap_or_default();
         json!({ "unix_ms": Timestamp(event.ts).unix_ms(), "shard": step.shard, "action": step.action, "reason": step.reason })
@@ -71,8 +75,7 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
             .iter()
             .filter_map(|placed| Some(placed.node.as_ref()?.id))
             .collect(),
-        shards: placement
-            .shards
+        shards: shards
             .iter()
             .map(|shard| shard_body(&report, shard))
             .collect(),

@@ -33,6 +33,7 @@ use tonic::body::Body;
 use kvorum_gateway::{
     CallHead, CallRoute, ConnectionLimiter, GatewayNode, PortHandler, PortSettings, admit,
 };
+use kvorum_member::access::{UserPermissions, filter_status};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetStatusReply;
@@ -142,30 +143,36 @@ impl HttpPort {
         let has_token = head.header(header::AUTHORIZATION).is_some();
         let has_certificate = head.connection.peer.certificate().is_some();
 
-        if let Err(error) = self.authorize(head).await {
-            return refusal(&error, has_token || has_certificate);
-        }
+        let user = match self.authorize(head).await {
+            Ok(user) => user,
+            Err(error) => return refusal(&error, has_token || has_certificate),
+        };
         if !is_read {
             let allow = [(header::ALLOW, "GET,HEAD")];
             return (StatusCode::METHOD_NOT_ALLOWED, allow).into_response();
         }
 
-        let status = self.started().map(|node| node.gateway.status());
+        let mut status = self.started().map(|node| node.gateway.status());
+        if let Ok(status) = &mut status {
+            filter_status(&user.permissions, status);
+        }
         render(&uri, status, &self.metrics)
     }
 
     /// Checks the caller's permission if the port uses TLS. Without TLS, everyone is allowed, and this only chooses the
     /// memory account for the call.
-    async fn authorize(&self, head: Box<CallHead>) -> Result<()> {
+    async fn authorize(&self, head: Box<CallHead>) -> Result<Arc<UserPermissions>> {
         if self.tls.is_some() {
-            admit(&self.started()?.gateway, head, CallRoute::STATUS).await?;
-        } else if let Some(node) = self.node.get() {
+            let call = admit(&self.started()?.gateway, head, CallRoute::STATUS).await?;
+            return Ok(call.user);
+        }
+        if let Some(node) = self.node.get() {
             // A health check must not fail for lack of memory. So use the node's own account, whose reservations always
             // succeed.
             let account = node.gateway.memory().node_account();
             CallMemory::current().open(account.reservation(Purpose::Requests));
         }
-        Ok(())
+        Ok(UserPermissions::root())
     }
 }
 
