@@ -1,10 +1,12 @@
 //! Tests of clusters with TLS: certificates, users, permissions, quotas and the audit log.
 
+mod boundaries;
 mod certificates;
 mod console;
 mod ended_access;
 mod isolation;
 mod outages;
+mod ports;
 mod proxy;
 mod quotas;
 mod requests;

@@ -73,7 +73,11 @@ impl Decoder for RawCodec {
 }
 
 /// Sends one message, and returns the first message of the reply.
-async fn send(channel: &AuthenticatedChannel, path: &str, request: Bytes) -> Result<Bytes, Status> {
+pub async fn send(
+    channel: &AuthenticatedChannel,
+    path: &str,
+    request: Bytes,
+) -> Result<Bytes, Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.expect("a connection");
     let reply = grpc
