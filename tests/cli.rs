@@ -35,6 +35,16 @@ fn unused_address() -> String {
 }
 
 #[test]
+#[cfg(feature = "etcd")]
+fn the_password_for_etcd_is_neither_shown_nor_sent_without_tls() {
+    let address = unused_address();
+    let errors = rejected(&["import", "--from-etcd", &address, "--etcd-user", "ada"]);
+    assert!(errors.contains("only over TLS"), "{errors}");
+    let errors = rejected(&["import", "--from-etcd", &format!("ada:hunter2@{address}")]);
+    assert!(!errors.contains("hunter2"), "{errors}");
+}
+
+#[test]
 fn the_version_names_the_commit_and_the_features() {
     let text = String::from_utf8(run(&["--version"]).stdout).expect("text");
     let [version, commit, features] = text.lines().collect::<Vec<_>>()[..] else {

@@ -451,6 +451,16 @@ async fn another_stream_or_subject_needs_a_rebuild() {
     let nats = Nats::start(1, "").await;
     source.run(nats.sink(&source)).await.stop().await;
     let url = format!("nats://{}", nats.addresses[0]);
+    let with_token = Options {
+        secret: Some("token".into()),
+        ..Options::default()
+    };
+    assert_fails(
+        source.sink("other", &url, &with_token),
+        Denied,
+        "only over TLS",
+    )
+    .await;
     for (stream, subject) in [
         (Some("other".to_owned()), None),
         (None, Some("other".to_owned())),

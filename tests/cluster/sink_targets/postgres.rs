@@ -59,6 +59,45 @@ async fn the_commands_in_the_tutorial_print_what_it_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: run scripts/test"]
+async fn the_log_has_no_refused_value() {
+    let (source, server) = start().await;
+    let run = async |option: &str| {
+        let line = format!(
+            "sink run shop --prefix k/ --column n:integer --once --to {} {option}",
+            server.url()
+        );
+        let mut sink = crate::backups::on(&source.cluster);
+        sink.env("KVORUM_LOG", "debug")
+            .args(line.split_whitespace());
+        let output = sink.output().expect("it runs");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    run("").await;
+    let statements = "
+        ALTER TABLE shop ADD CHECK (n > 0);
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            RAISE WARNING '%', NEW.value;
+            RAISE '%', NEW.value USING ERRCODE = 'check_violation';
+        END $$;
+        CREATE TRIGGER refuse BEFORE INSERT ON shop FOR EACH ROW WHEN (NEW.key = 'k/trigger') EXECUTE FUNCTION refuse()";
+    server.sql(statements).await.unwrap();
+    let rows = [
+        ("k/check", r#"{"n":0,"text":"confidential"}"#),
+        ("k/text", "confidential"),
+        ("k/trigger", r#""confidential""#),
+        ("k/type", r#"{"n":"confidential"}"#),
+    ];
+    source.put(&rows).await;
+    let log = run("").await + &run("--dead-letters refused/").await;
+    for (key, _) in rows {
+        assert!(log.contains(key), "{key}: {log}");
+    }
+    let leak = log.lines().find(|line| line.contains("confidential"));
+    assert_eq!(leak, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn a_refused_row_stops_the_sink_or_becomes_a_dead_letter() {
     let (source, server) = start().await;

@@ -76,6 +76,8 @@ pub enum ErrorCause {
     /// A restore or an import has not completed the keys. The kind is [`ErrorKind::Unavailable`]. The client library
     /// doesn't retry the request.
     RestoreUnfinished,
+    /// A value is not of the requested type, and the message quotes it. The kind is [`ErrorKind::Corrupt`].
+    UnexpectedValue,
 }
 
 /// The presumed leader of a shard.
@@ -355,6 +357,34 @@ impl Error {
         self.conflict
             .as_ref()
             .is_some_and(|conflict| conflict.reason == ConflictReason::Duplicate)
+    }
+
+    /// Returns this error with a message that quotes no values, for a log. The message can still name keys.
+    #[must_use]
+    pub fn without_values(&self) -> Self {
+        let conflict = self.conflict.as_deref();
+        let key = conflict.and_then(|conflict| conflict.key.as_ref());
+        let mut message = match conflict.map(|conflict| conflict.reason) {
+            Some(ConflictReason::Duplicate) => match &self.duplicate {
+                Some(found) => format!("duplicate value in the unique index {}", found.index),
+                None => "duplicate value in a unique index".to_owned(),
+            },
+            Some(ConflictReason::Counter) => "an addition to a counter has failed".to_owned(),
+            Some(_) if self.kind == ErrorKind::Invalid && key.is_some() => {
+                "a unique index can't check a value".to_owned()
+            }
+            _ if self.has_cause(ErrorCause::UnexpectedValue) => {
+                "a value is not of the expected type".to_owned()
+            }
+            _ => return self.clone(),
+        };
+        if let Some(key) = key {
+            message += &format!(", because of the key {}", crate::printable(key));
+        }
+        Self {
+            message,
+            ..self.clone()
+        }
     }
 
     /// Creates an error for a commit that had no effect. Its kind is [`ErrorKind::Invalid`] for a failed

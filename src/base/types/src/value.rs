@@ -43,6 +43,7 @@ fn invalid_value(value: &[u8], expected: &str, reason: &str) -> Error {
         "the value \"{shown}{more}\" ({} bytes) is not {expected}: {reason}",
         value.len()
     ))
+    .with_cause(crate::ErrorCause::UnexpectedValue)
 }
 
 impl Record {

@@ -303,7 +303,7 @@ impl ConnectionState {
             tracing::debug!(
                 node = target.node.0,
                 addr = &*target.addr,
-                ?failure,
+                error = ?failure.error.without_values(),
                 "an attempt failed"
             );
             write_limit = next_write_limit(write_limit, now.elapsed());

@@ -171,6 +171,7 @@ mod tests {
             "postgres://ada:hunter2@db:port/shop",
             "nats://one,nats://ada:hunter2@two",
             "https://ada:hunter2@host/",
+            "http://hunter2@host/",
             "mysql://ada:hunter2@db",
             "ada:hunter2@db",
         ] {

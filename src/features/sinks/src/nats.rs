@@ -107,14 +107,17 @@ impl Nats {
                 std::future::ready(())
             });
 
-        let needs_tls =
-            self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
+        // A user without a password can be a token.
+        let user = self.servers.iter().find_map(ServerAddr::username);
+        let has_credentials = user.is_some() || self.options.secret.is_some();
+        let needs_tls = has_credentials
+            || self.options.tls.is_some()
+            || self.servers.iter().any(ServerAddr::tls_required);
         let options = if needs_tls {
             options.require_tls(true)
         } else {
             options.tls_optional()
         };
-        let user = self.servers.iter().find_map(ServerAddr::username);
         let options = match (user, self.options.secret.clone()) {
             (Some(user), Some(password)) => options.user_and_password(
                 percent_decode_str(user).decode_utf8_lossy().into_owned(),
@@ -130,6 +133,9 @@ impl Nats {
             .map_err(|error| match error.kind() {
                 ConnectErrorKind::AuthorizationViolation => Error::denied(format!(
                     "NATS rejects the credentials: check the user in the URL, and {SECRET_HINT}"
+                )),
+                ConnectErrorKind::Tls if has_credentials => Error::denied(format!(
+                    "can't connect to NATS with TLS, and passwords and tokens are sent only over TLS: {error}"
                 )),
                 ConnectErrorKind::Tls => Error::denied(format!("can't connect to NATS: {error}")),
                 _ => errors::connection_failed("NATS", &error),

@@ -46,6 +46,11 @@ pub struct Webhook {
 impl Webhook {
     pub fn new(url: &str, options: Options) -> Result<Self> {
         let url = parse_url(url)?;
+        if url.scheme() == "http" && !url.username().is_empty() {
+            return Err(Error::invalid(
+                "the user in the webhook's URL is a credential, which is sent only over TLS: use https://",
+            ));
+        }
         let secrets = options
             .secret
             .as_deref()

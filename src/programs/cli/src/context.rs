@@ -241,6 +241,12 @@ pub fn password_of(user: &str) -> Result<String> {
 
 /// Checks that an address has the form `host:port`. The error names `flag`.
 pub fn check_address(address: &str, flag: &str) -> Result<()> {
+    if address.contains('@') {
+        // The address is not shown, because it may contain a password.
+        return Err(Error::invalid(format!(
+            "an address in {flag} contains a user: give only host:port"
+        )));
+    }
     let well_formed = address.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
     });

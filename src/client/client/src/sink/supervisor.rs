@@ -48,7 +48,7 @@ async fn add_advice(driver: &mut Driver, error: &mut Error) {
 }
 
 fn publish_end(driver: &Driver, error: Error) {
-    tracing::warn!(name = driver.sink.name, %error, "changes are no longer applied");
+    tracing::warn!(name = driver.sink.name, error = %error.without_values(), "changes are no longer applied");
     let mut status = driver.progress.status.lock();
     status.retry_error = None;
     status.ended = Some(error);

@@ -331,7 +331,7 @@ impl TransactionBuilder {
     fn wait_after(&self, error: Error, state: &mut TxnRetryState) -> Result<Duration> {
         tracing::debug!(
             label = self.label, attempts = state.attempts,
-            %error,
+            error = %error.without_values(),
             "the attempt was not committed"
         );
         if let Some(ts) = error.conflict.as_ref().and_then(|conflict| conflict.ts) {

@@ -27,6 +27,10 @@ const MAX_METADATA_BYTES: usize = 4 * 1024;
 pub fn printable_internal(key: &Bytes) -> String {
     match keyspace::strip_user(key) {
         Some(user) => printable(&user),
+        // The rest of this key can contain indexed values, which must not reach a log.
+        None if key.first() == Some(&keyspace::INDEX) => {
+            printable(key.get(..keyspace::INDEX_HEADER_BYTES).unwrap_or(key))
+        }
         None => printable(key),
     }
 }

@@ -23,13 +23,12 @@ pub(super) fn check_result(
         // The output of a compensation is not stored, so any output is allowed.
         TaskKind::Compensation => Ok(()),
         TaskKind::Check if matches!(output, b"true" | b"false") => Ok(()),
-        TaskKind::Check => {
-            let shown: String = String::from_utf8_lossy(output).chars().take(40).collect();
-            Err(format!(
-                "the check returned {shown:?}: it must return `true` if the step took effect, and `false` if \
-                 not"
-            ))
-        }
+        // Workers log this error, so it doesn't quote the output.
+        TaskKind::Check => Err(format!(
+            "the check returned another output, of {} bytes: it must return `true` if the step took effect, and \
+             `false` if not",
+            output.len()
+        )),
         TaskKind::Action => {
             check_payload("the step's output", output.len()).map_err(|error| error.message)?;
             let bytes = carried_bytes.saturating_add(output.len() as u64);

@@ -21,7 +21,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of statements that rewrite or sort a whole table.
 pub const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// PostgreSQL's messages can quote a whole value.
 const MAX_MESSAGE_CHARS: usize = 300;
 /// Makes the conversion of texts to times independent of the server's settings.
 pub const TIME_FORMAT: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, YMD'";
@@ -52,12 +51,16 @@ impl Server {
             config.password(password);
         }
 
-        let is_local = config.get_hosts().iter().all(is_local)
-            && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
-        // With libpq's default mode, `prefer`, an attacker could turn TLS off.
+        let hosts = config.get_hosts();
+        let addresses = config.get_hostaddrs();
+        let is_local = hosts.iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback);
+        let is_socket =
+            hosts.iter().all(|host| matches!(host, Host::Unix(_))) && addresses.is_empty();
+        // With libpq's default mode, `prefer`, an attacker could turn TLS off. Any local user can listen on a free port
+        // of the loopback interface, so a password needs TLS there too.
         let url_allows_plain = match config.get_ssl_mode() {
             SslMode::Disable => true,
-            SslMode::Prefer => is_local,
+            SslMode::Prefer => is_socket || (is_local && config.get_password().is_none()),
             _ => false,
         };
         let is_plain = options.tls.is_none() && url_allows_plain;
@@ -89,7 +92,9 @@ impl Server {
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = socket.await {
                 tracing::warn!(
-                    error = error_chain::describe(&error),
+                    error = error
+                        .as_db_error()
+                        .map_or_else(|| error_chain::describe(&error), report),
                     "the connection to PostgreSQL has ended"
                 );
             }
@@ -244,13 +249,28 @@ pub fn refusal(error: &tokio_postgres::Error) -> Option<String> {
         .then(|| report(error))
 }
 
-/// Formats an error of the server.
+/// Formats an error of the server. The text goes to logs, so it has nothing that can quote a value: neither the error's
+/// detail, nor the message of a data exception (class 22), of an internal error, or of a function such as a trigger.
 fn report(error: &DbError) -> String {
-    format!(
-        "PostgreSQL reports: {:.MAX_MESSAGE_CHARS$} (SQLSTATE {})",
-        error.message(),
-        error.code().code()
-    )
+    let code = error.code().code();
+    let context = error.where_().unwrap_or_default();
+    let is_from_function = code.starts_with("P0")
+        || error.routine() == Some("exec_stmt_raise")
+        || ["function", "PL/"]
+            .iter()
+            .any(|word| context.contains(word));
+    let summary = match code {
+        _ if is_from_function => "a trigger or function has failed",
+        "22P02" | "22007" => "the value is not JSON, or a field doesn't have its column's type",
+        "22003" | "22008" => "a field is out of the range of its column's type",
+        _ if code.starts_with("22") => "the value is invalid for its column",
+        _ if code.starts_with("XX") => "an internal error",
+        _ => {
+            let message = error.message();
+            return format!("PostgreSQL reports: {message:.MAX_MESSAGE_CHARS$} (SQLSTATE {code})");
+        }
+    };
+    format!("PostgreSQL reports: {summary} (SQLSTATE {code}; its own log has the message)")
 }
 
 fn convert(error: &tokio_postgres::Error) -> Error {
@@ -301,6 +321,26 @@ fn convert_client_error(error: &tokio_postgres::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_password_needs_tls_unless_it_is_disabled_or_goes_through_a_socket() {
+        let options = Options {
+            secret: Some("password".into()),
+            ..Options::default()
+        };
+        for (url, mode) in [
+            ("postgres://localhost/shop", SslMode::Require),
+            ("postgres:///shop?hostaddr=127.0.0.1", SslMode::Require),
+            (
+                "postgres://localhost/shop?sslmode=disable",
+                SslMode::Disable,
+            ),
+            ("postgres:///shop?host=/run/postgresql", SslMode::Disable),
+        ] {
+            let server = Server::new(url, &options).unwrap();
+            assert_eq!(server.config.get_ssl_mode(), mode, "{url}");
+        }
+    }
 
     #[test]
     fn other_machines_need_tls_unless_it_is_disabled() {

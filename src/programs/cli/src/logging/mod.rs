@@ -27,6 +27,8 @@ pub enum LogFormat {
 pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     let filter = EnvFilter::try_from_env("KVORUM_LOG")
         .unwrap_or_else(|_| EnvFilter::new("kvorum=info,openraft=error,warn"));
+    // At lower levels, this library logs the values of rows.
+    let filter = filter.add_directive("tokio_postgres=warn".parse().expect("a valid directive"));
     // Without a thread for the log, the node can't start either, and reports that.
     let writer = if is_node && background_writer::start().is_ok() {
         BoxMakeWriter::new(|| background_writer::BackgroundWriter)

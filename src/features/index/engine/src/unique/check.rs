@@ -209,23 +209,27 @@ fn check_count(index: &str, values: usize) -> Result<()> {
     if values <= MAX_TXN_KEYS {
         return Ok(());
     }
-    Err(refusal(format!(
-        "the written rows have at least {values} values for the unique index {index}, over the limit of {MAX_TXN_KEYS}. \
+    Err(refusal(
+        format!(
+            "the written rows have at least {values} values for the unique index {index}, over the limit of {MAX_TXN_KEYS}. \
          Nothing was written: write fewer rows at once"
-    )))
-}
-
-fn unreadable_error(index: &str, error: &RowError) -> Error {
-    refusal(format!(
-        "the unique index {index} can't check a value: {error}. Nothing was written: correct the value"
+        ),
+        None,
     ))
 }
 
+fn unreadable_error(index: &str, error: &RowError) -> Error {
+    let message = format!(
+        "the unique index {index} can't check a value: {error}. Nothing was written: correct the value"
+    );
+    refusal(message, Some(error.key.clone()))
+}
+
 /// Returns an `Invalid` error, with details that mark the outcome of the commit as final.
-fn refusal(message: String) -> Error {
+fn refusal(message: String, key: Option<Bytes>) -> Error {
     let details = Conflict {
         reason: ConflictReason::Other,
-        key: None,
+        key,
         ts: None,
         is_final: true,
     };

@@ -46,6 +46,7 @@ pub struct EtcdSourceArgs {
     #[arg(long, value_name = "FILE", group = "etcd_source", conflicts_with_all = ["file", "format", "key", "key_type", "delimiter"])]
     pub from_etcd_snapshot: Option<PathBuf>,
     /// Import even if the cluster has keys with the prefix. They are overwritten, or deleted if etcd doesn't have them.
+    /// This is refused if etcd has fewer than half as many keys.
     #[arg(long, requires = "etcd_source")]
     pub replace: bool,
     /// The certificate of etcd's CA. With this option, the connection uses TLS.
@@ -57,7 +58,8 @@ pub struct EtcdSourceArgs {
     /// The key of the client certificate for etcd.
     #[arg(long, value_name = "FILE", requires = "etcd_cert")]
     etcd_key: Option<PathBuf>,
-    /// The user in etcd, who must be allowed to read all keys. The password is read from KVORUM_ETCD_PASSWORD.
+    /// The user in etcd, who must be allowed to read all keys. The password is read from KVORUM_ETCD_PASSWORD,
+    /// and is sent only over TLS.
     #[arg(long, value_name = "NAME", requires = "from_etcd")]
     etcd_user: Option<String>,
 }
@@ -68,6 +70,12 @@ impl EtcdSourceArgs {
         let Some(name) = self.etcd_user.clone() else {
             return Ok(None);
         };
+        if self.etcd_ca.is_none() {
+            return Err(Error::invalid(
+                "the password of --etcd-user is sent only over TLS: set --etcd-ca. If etcd has no TLS, import a file from \
+                 `etcdctl snapshot save` with --from-etcd-snapshot",
+            ));
+        }
         match std::env::var(PASSWORD) {
             Ok(password) => Ok(Some(AuthenticateRequest { name, password })),
             Err(_) => Err(Error::invalid(format!(
