@@ -109,5 +109,11 @@ async fn the_permanent_copies_of_version_1_get_the_time_of_their_leases() -> Res
     assert_eq!(target.counter("plain").await?, 2);
     let output = replica.sink(&source, "run --once --rebuild", 2).await;
     assert!(output.contains("(1, such as \"own\")"), "{output}");
+
+    // The stream doesn't change that row either.
+    client.put("own", "2").await?;
+    let output = replica.sink(&source, "run --once", 2).await;
+    assert!(output.contains("(1, such as \"own\")"), "{output}");
+    assert_eq!(target.counter("own").await?, 1);
     Ok(())
 }

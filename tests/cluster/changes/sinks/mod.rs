@@ -5,6 +5,7 @@ mod driver;
 mod foreign_rows;
 mod large;
 mod leases;
+mod races;
 mod recovery;
 mod unique;
 

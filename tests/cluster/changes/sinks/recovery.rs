@@ -220,11 +220,10 @@ async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
     for (key, value) in [("a/1", "1"), ("a/2", "1"), ("a/3", "3")] {
         client.put(key, value).await?;
     }
+    let output = replica.sink(&source, "run --prefix a/ --rebuild", 2).await;
     assert!(
-        replica
-            .sink(&source, "run --prefix a/ --rebuild", 2)
-            .await
-            .contains("refuses the key \"a/2\"")
+        output.contains("refuses the key \"a/2\"") && !output.contains("number = 1"),
+        "{output}"
     );
     expect_metric("error_code", 2.0).await;
     expect_metric("up", 0.0).await;

@@ -33,8 +33,6 @@ const MARGIN: Duration = Duration::from_secs(5);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Two measurements of the same end of a lease can differ by this time.
 const PRECISION: Duration = Duration::from_millis(100);
-/// The number of keys that are extended together.
-pub(super) const KEYS_PER_STEP: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct LeasedKeys {

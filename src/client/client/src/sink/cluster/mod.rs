@@ -5,23 +5,33 @@ mod record;
 
 mod txn;
 
+mod assumed_rows;
+mod commit;
+
 mod leases;
 
+use std::time::Duration;
+
 use async_trait::async_trait;
+use tokio::time::Instant;
 
 use super::batch::SinkBatch;
 use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::target::{Target, TargetOptions, TargetState};
 use super::verify::Comparison;
-use crate::{Client, ClientBuilder, ScanOptions};
+use crate::{Client, ClientBuilder, Row, ScanOptions};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after, printable};
-use leases::{KEYS_PER_STEP, LeaseTimes, LeasedKeys};
+use leases::{LeaseTimes, LeasedKeys};
 use record::{Authorship, SinkRecord};
-use txn::{Events, TargetTxn, of_target};
+use txn::{Events, KEYS_PER_STEP, TargetTxn, of_target};
 
 /// The number of rows that a rebuild deletes in one transaction.
 const CLEARED_ROWS: u64 = 4_000;
+/// A row that expires within this time is left to the target, because its deletion would conflict with the expiry.
+const IMMINENT_EXPIRY_MS: u64 = 2_000;
+/// The minimum time for which [`ClusterTarget::delete_expiring_rows`] keeps expiries out of ranges.
+const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
 
 /// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions.
 ///
@@ -67,12 +77,14 @@ impl ClusterTarget {
     }
 
     async fn write_events(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
+        let started = Instant::now();
         let txn = self.begin_batch(batch).await?;
         let had_leases = txn.record.as_ref().is_some_and(|record| record.has_leases);
         self.leased.begin_batch(batch, had_leases);
         let (mut events, ranges) = txn.collect(batch).await?;
         if !events.is_empty() || !ranges.is_empty() {
             txn.check_no_foreign_rows(&events).await?;
+            assumed_rows::check(&txn, &events, &ranges, batch).await?;
         }
 
         let times = self.leased.prepare(batch.source, &mut events).await?;
@@ -94,9 +106,37 @@ impl ClusterTarget {
                 events.retain(|_, event| event.change.value.is_none());
                 txn.commit(&events, &ranges, batch, has_leases).await?;
             }
+            Err(error) if error.kind == ErrorKind::Conflict && !ranges.is_empty() => {
+                let quiet_time = MIN_QUIET_TIME.max(3 * started.elapsed());
+                self.delete_expiring_rows(ranges, txn.ts, quiet_time, batch)
+                    .await?;
+                return Err(error);
+            }
             result => result?,
         }
         self.leased.written(&events, &times);
+        Ok(())
+    }
+
+    /// Deletes the rows of these ranges that expire within `quiet_time`. The commit that deletes the ranges also reads them,
+    /// so it could never succeed while rows keep expiring there.
+    async fn delete_expiring_rows(
+        &mut self,
+        ranges: Vec<KeyRange>,
+        checked: Timestamp,
+        quiet_time: Duration,
+        batch: &SinkBatch<'_>,
+    ) -> Result<()> {
+        let is_expiring = |row: &Row, now: Timestamp| {
+            let expiry_ms = row.record.expiry.unix_ms();
+            let left_ms = expiry_ms.map(|ms| ms.saturating_sub(now.unix_ms()));
+            left_ms.is_some_and(|ms| {
+                ms > IMMINENT_EXPIRY_MS && Duration::from_millis(ms) <= quiet_time
+            })
+        };
+        for range in ranges {
+            self.delete_rows(range, checked, is_expiring, batch).await?;
+        }
         Ok(())
     }
 
@@ -130,6 +170,7 @@ impl ClusterTarget {
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
             txn.check_no_foreign_rows(&events).await?;
+            assumed_rows::check(&txn, &events, &[], batch).await?;
             match txn.commit(&events, &[], batch, true).await {
                 Ok(()) => self.leased.written(&events, times),
                 // Find the refused rows by bisection.
@@ -148,11 +189,13 @@ impl ClusterTarget {
         Ok(())
     }
 
-    /// Deletes the rows in a range. Fails at a row that was written after `checked`.
-    async fn clear_range(
+    /// Deletes the rows in a range that `is_selected` accepts at the target's time. Fails at a row that was written after
+    /// `checked`.
+    async fn delete_rows(
         &mut self,
         range: KeyRange,
         checked: Timestamp,
+        is_selected: impl Fn(&Row, Timestamp) -> bool,
         batch: &SinkBatch<'_>,
     ) -> Result<()> {
         let mut rest = Some(range);
@@ -162,14 +205,16 @@ impl ClusterTarget {
                 .keys_only()
                 .limit_rows(CLEARED_ROWS)
                 .limit_bytes(TargetTxn::STEP_BYTES as u64);
-            let rows = txn.scan(options).collect_rows().await.map_err(of_target)?;
+            let mut rows = txn.scan(options).collect_rows().await.map_err(of_target)?;
             let Some(last) = rows.last() else { break };
+            let following = KeyRange::new(key_after(&last.key), None);
 
             let newer = rows.iter().filter(|row| row.record.commit_ts > checked);
             let newer: Vec<_> = newer.map(|row| &row.key).collect();
             ForeignRows::refuse(newer.len() as u64, &newer)?;
+            rows.retain(|row| is_selected(row, txn.ts));
             match txn.delete(&rows).await {
-                Ok(()) => rest = range.intersect(&KeyRange::new(key_after(&last.key), None)),
+                Ok(()) => rest = range.intersect(&following),
                 // A row has expired or was written, so read them again.
                 Err(error) if error.kind == ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
@@ -226,7 +271,8 @@ impl Target for ClusterTarget {
         checked.find_foreign_rows(&mut foreign).await?;
         foreign.finish()?;
         for range in &checked.ranges {
-            self.clear_range(range.clone(), checked.ts, batch).await?;
+            self.delete_rows(range.clone(), checked.ts, |_, _| true, batch)
+                .await?;
         }
 
         self.leased = LeasedKeys::default();

@@ -32,7 +32,7 @@ const FORMAT: u8 = 129;
 /// What a sink knows about the rows in its ranges. By default, it has written none of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Authorship {
-    /// The rows up to this timestamp precede the first check. They may be updated, but a rebuild doesn't trust them.
+    /// The rows up to this timestamp precede the first check. They are compared with the source before they are changed.
     pub assumed: Timestamp,
     /// No foreign row has a timestamp up to this one.
     pub checked: Timestamp,

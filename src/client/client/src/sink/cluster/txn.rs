@@ -12,21 +12,23 @@ use crate::sink::event::SinkEvent;
 use crate::sink::foreign_rows::ForeignRows;
 use crate::sink::info::SinkInfo;
 use crate::{Client, Row, Scan, ScanOptions};
-use kvorum_protocol::{convert, v1, validate};
-use kvorum_types::{Error, ErrorKind, Expiry, KeyRange, RequestId, Result, Timestamp, limits};
+use kvorum_types::{Error, ErrorKind, KeyRange, Record, Result, Timestamp, limits};
 
 /// The number of shards whose changelogs are read at a time.
 const CONCURRENT_SHARDS: usize = 16;
+
+/// The number of keys that are read or extended together.
+pub(super) const KEYS_PER_STEP: usize = 1_000;
 
 /// The last event of each key.
 pub(super) type Events = BTreeMap<Bytes, SinkEvent>;
 
 /// A transaction of the target that has read the sink's record. Unlike [`crate::Txn`], it can delete ranges.
 pub(super) struct TargetTxn {
-    client: Client,
+    pub client: Client,
     pub ts: Timestamp,
     /// The key of the sink's record.
-    key: Bytes,
+    pub key: Bytes,
     /// The sink's ranges without that key.
     pub ranges: Vec<KeyRange>,
     pub record: Option<SinkRecord>,
@@ -203,137 +205,32 @@ impl TargetTxn {
         }
         Ok((events, ranges))
     }
-
-    /// Commits events and the batch's checkpoint, unless the sink's record has changed. If there are events or ranges,
-    /// [`check_no_foreign_rows`](Self::check_no_foreign_rows) must have succeeded.
-    pub async fn commit(
-        &self,
-        events: &Events,
-        deleted: &[KeyRange],
-        batch: &SinkBatch<'_>,
-        has_leases: bool,
-    ) -> Result<()> {
-        let mut record = SinkRecord {
-            authorship: self.authorship(),
-            has_leases,
-            checkpoint: batch.checkpoint(),
-        };
-        if !events.is_empty() || !deleted.is_empty() {
-            record.authorship.checked = self.ts;
-            record.authorship.written = Timestamp::ZERO;
-        }
-
-        let mut commit = self.guarded_commit();
-        commit.delete_ranges = deleted
-            .iter()
-            .cloned()
-            .map(convert::range_to_proto)
-            .collect();
-        for (key, SinkEvent { change, .. }) in events {
-            commit
-                .writes
-                .push(write(key, change.value.clone(), change.expiry));
-            // The commit must fail if someone else has written the key since the check. The target deletes expired keys
-            // at the same time as the source, so reading these would cause frequent conflicts.
-            if !change.is_expiry() {
-                commit.read_keys.push(key.clone());
-            }
-        }
-        commit.writes.push(self.record_write(&record, batch));
-        match validate::commit(&commit) {
-            Ok(()) => self.send(commit).await.map(drop),
-            // The driver can halve a batch of several source transactions.
-            Err(error) if batch.deliveries.len() != 1 => Err(error),
-            Err(_) => self.commit_large(commit, record, batch).await,
-        }
-    }
-
-    /// Commits a source transaction that leaves no room to read its keys. The last write of `commit` is `record`.
-    ///
-    /// If there is no room for the record either, it follows in a second commit. After a crash between the two, the same
-    /// values are written again.
-    async fn commit_large(
-        &self,
-        mut commit: v1::CommitRequest,
-        mut record: SinkRecord,
-        batch: &SinkBatch<'_>,
-    ) -> Result<()> {
-        commit.read_keys = vec![self.key.clone()];
-        if validate::commit(&commit).is_ok() {
-            return self.send(commit).await.map(drop);
-        }
-
-        // The first commit must still fail if the record has changed. It lists that key as a read range instead of
-        // a read key, because ranges don't count towards the limit for keys.
-        commit.writes.pop();
-        commit.read_keys.clear();
-        commit.read_ranges = vec![convert::range_to_proto(KeyRange::single(self.key.clone()))];
-        validate::commit(&commit).map_err(|error| does_not_fit(batch, &error.message))?;
-        record.authorship.written = self.send(commit).await?;
-        self.store(&record, batch).await
-    }
-
-    /// Replaces the sink's record, unless it has changed.
-    pub async fn store(&self, record: &SinkRecord, batch: &SinkBatch<'_>) -> Result<()> {
-        let mut commit = self.guarded_commit();
-        commit.writes.push(self.record_write(record, batch));
-        self.send(commit).await.map(drop)
-    }
-
-    /// Deletes rows, unless one of them or the sink's record has changed.
-    pub async fn delete(&self, rows: &[Row]) -> Result<()> {
-        let mut commit = self.guarded_commit();
-        for Row { key, .. } in rows {
-            commit.read_keys.push(key.clone());
-            commit.writes.push(write(key, None, Expiry::Never));
-        }
-        self.send(commit).await.map(drop)
-    }
-
-    fn record_write(&self, record: &SinkRecord, batch: &SinkBatch<'_>) -> v1::Write {
-        let value = record.encode(&batch.sink().ranges);
-        write(&self.key, Some(value), Expiry::Never)
-    }
-
-    /// Returns a commit without writes. It lists the record's key as read, so it fails if another run of the sink has
-    /// written that key since `self.ts`.
-    fn guarded_commit(&self) -> v1::CommitRequest {
-        v1::CommitRequest {
-            start_ts: self.ts.0,
-            read_keys: vec![self.key.clone()],
-            ..Default::default()
-        }
-    }
-
-    async fn send(&self, commit: v1::CommitRequest) -> Result<Timestamp> {
-        let connection = &self.client.connection;
-        let id = RequestId {
-            seen_ts: self.ts,
-            unique: rand::random(),
-        };
-        connection
-            .shared
-            .commit(commit, id, connection.deadline.until()?)
-            .await
-            .map_err(of_target)
-    }
 }
 
-fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
-    let write = match value {
-        Some(value) => v1::write::Write::Put(v1::PutStep {
-            key: key.clone(),
-            value,
-            expiry: convert::expiry_to_proto(expiry),
-        }),
-        None => v1::write::Write::Delete(key.clone()),
-    };
-    v1::Write { write: Some(write) }
+/// Reads keys at a timestamp, and passes each one to `visit` with its record. Only a few values are in memory at a time.
+pub(super) async fn read_each(
+    client: &Client,
+    mut keys: &[Bytes],
+    at: Timestamp,
+    mut visit: impl FnMut(&Bytes, Option<Record>),
+) -> Result<()> {
+    while !keys.is_empty() {
+        let step = &keys[..keys.len().min(KEYS_PER_STEP)];
+        let connection = &client.connection;
+        let records = connection
+            .get_first_at(step, at, TargetTxn::STEP_BYTES)
+            .await?;
+        keys = &keys[records.len()..];
+        for (key, record) in step.iter().zip(records) {
+            visit(key, record);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the error for a source transaction that can't be copied atomically. For a sink, `TooOld` means that it must
 /// stop, and that the target needs a rebuild.
-fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
+pub(super) fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
     let message = format!(
         "the transaction at {} doesn't fit into a transaction of the target ({reason})",
         batch.ts()
@@ -342,8 +239,9 @@ fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
 }
 
 /// Names the cluster that an error came from. `TooOld` becomes `Unavailable`: an outdated timestamp of the target only
-/// requires another attempt, and not a rebuild.
+/// requires another attempt, and not a rebuild. The error is logged, so values are removed from it.
 pub(super) fn of_target(error: Error) -> Error {
+    let error = error.without_values();
     let kind = if error.kind == ErrorKind::TooOld {
         ErrorKind::Unavailable
     } else {
