@@ -150,6 +150,26 @@ async fn a_cluster_is_offline_until_its_restore_is_complete() -> Result<()> {
     assert_offline("lease", client.leases().get(lease).await);
     let saga = r#"{"name":"s","version":1,"steps":[{"name":"a","signal":"go"}]}"#;
     assert_offline("saga", client.sagas().define_json(saga).await);
+    assert_offline("query", client.query("unique").page().await);
+    assert_offline("lookup", client.lookup("unique", 1).await);
+    for line in [
+        "index list",
+        "index status unique",
+        "index drop unique",
+        "saga list",
+        "saga show s",
+        "saga definitions",
+        "saga schedule list",
+        "lease list",
+    ] {
+        let output = on(&cluster)
+            .args(line.split(' '))
+            .output()
+            .expect("started");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{line}: {output:?}");
+        assert!(errors.contains("abandon-restore"), "{line}: {errors}");
+    }
     let export = on(&cluster).arg("export").output().expect("started");
     let lines = String::from_utf8_lossy(&export.stdout);
     assert_eq!(export.status.code(), Some(3), "{export:?}");

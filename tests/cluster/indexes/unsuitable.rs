@@ -1,12 +1,14 @@
 //! Tests of rows with values that an index doesn't allow, also in indexes of cluster version 1.
 
 use std::process::Command;
+use std::time::Duration;
 
 use kvorum::client::{IndexKind, IndexPhase, IndexQuery, IndexSpec};
 use kvorum::{Client, Error, ErrorKind, Result};
 use serde_json::json;
 
 use super::check_equal;
+use crate::incidents::{command, require};
 use crate::support::{Cluster, Process, TIMEOUT, connect_client, eventually, share_machine};
 
 /// The rows of the fixture. Two of them have an object next to their address.
@@ -80,6 +82,17 @@ async fn unsuitable_values_hide_no_row_and_block_a_unique_index() -> Result<()> 
     );
     check_equal(&client, "text").await;
 
+    // The row stops failing queries when it expires, and not only when it is deleted.
+    client
+        .put_with_expiry("order/3", r#"{"who": ["cy"]}"#, Duration::from_millis(1))
+        .await?;
+    eventually("the row has expired", async || {
+        let row = client.get("order/3").await.map_err(|error| error.message)?;
+        require(row.is_none(), "it exists".to_owned())
+    })
+    .await;
+    assert!(keys(client.query("text").search("cy")).await?.is_empty());
+
     for (key, row) in USERS {
         client.put(key, row).await?;
     }
@@ -97,6 +110,25 @@ async fn unsuitable_values_hide_no_row_and_block_a_unique_index() -> Result<()> 
         .await?;
     client.indexes().ensure(unique).await?;
     assert!(client.lookup("by_mail", "bob@example.com").await?.is_some());
+
+    // Errors that quote values have another message for logs.
+    let number = IndexSpec::new("by_number", IndexKind::Unique).prefix("number/");
+    client.indexes().ensure(number.on("$.n:number")).await?;
+    let row = client.get("user/3").await?.expect("a row");
+    let text = r#"{"n": "bob@example.com"}"#;
+    for (result, key) in [
+        (
+            client.put("user/4", row.value.clone()).await.map(drop),
+            "user/3",
+        ),
+        (client.put("number/1", text).await.map(drop), "number/1"),
+        (row.counter().map(drop), ""),
+    ] {
+        let error = result.expect_err("refused");
+        let logged = error.without_values().message;
+        assert!(error.message.contains("bob@"), "{error}");
+        assert!(!logged.contains("bob@") && logged.contains(key), "{logged}");
+    }
     Ok(())
 }
 
@@ -168,11 +200,20 @@ async fn the_indexes_of_version_1_answer_for_their_dead_letters() -> Result<()> 
 
     let status = client.indexes().status("by_mail").await?.expect("an index");
     assert_eq!(status.progress[0].phase, IndexPhase::Halted);
+    let (_, list) = command(&node, &["index", "list"]).await;
+    let is_halted = |line: &str| line.contains("by_mail") && line.contains("halted");
+    assert!(list.lines().any(is_halted), "{list}");
+    let unique = IndexSpec::new("by_mail", IndexKind::Unique)
+        .prefix("user/")
+        .on("$.mails[*]");
+    assert_names(client.indexes().ensure(unique.clone()).await, &["user/3"]);
     client.delete("user/2").await?;
     client.put("user/3", bob).await?;
     for name in ["by_mail", "by_name"] {
         wait_for_phase(&client, name, IndexPhase::Ready).await;
     }
+    let ensured = client.indexes().ensure(unique).await?;
+    assert_eq!(ensured.active.map(|active| active.number), Some(1));
     assert!(client.lookup("by_mail", "ada@example.com").await?.is_some());
     Ok(())
 }

@@ -2305,6 +2305,9 @@ pub struct IndexCatalogueReply {
     /// The index that was requested or changed, if it exists. For `list`, all indexes ordered by name.
     #[prost(message, repeated, tag = "1")]
     pub indexes: ::prost::alloc::vec::Vec<IndexRecord>,
+    /// The restore of a whole cluster is unfinished, so indexes of its backup may be missing.
+    #[prost(bool, tag = "2")]
+    pub restore_unfinished: bool,
 }
 /// Reads or controls one version of an index. Only available in a `Session`, from a replica of the shard that
 /// stores the index. All requests except `query` and `dump` must be sent to the leader.

@@ -77,7 +77,7 @@ impl Indexes<'_> {
     ///
     /// - `Unavailable` if the cluster is unreachable or the build keeps failing for as long as the deadline, or if there is
     ///   no progress for five minutes or the deadline, whichever is longer. The build continues in the background.
-    /// - `Invalid` if the definition is invalid, or if the build has halted at a row that can't be indexed.
+    /// - `Invalid` if the definition is invalid, or if the index or its build has halted at a row that can't be indexed.
     /// - `Invalid` if a new version is waiting for [`swap`](Self::swap).
     /// - `Invalid` if the rows have duplicates for a unique index. The build is cancelled, so that it rejects no writes.
     pub async fn ensure(self, spec: IndexSpec) -> Result<IndexRecord> {

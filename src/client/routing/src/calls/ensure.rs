@@ -221,7 +221,7 @@ impl Connection {
                 // The client caches the active version of each index. The cached version may be outdated, so
                 // remove it.
                 self.shared.indexes.lock().remove(&spec.name);
-                return Ok(EnsureStatus::Ready(Box::new(record.clone())));
+                return self.active_status(record).await;
             }
             (EnsureAction::Create, _) => CatalogueRequest::Create(spec.clone()),
             (EnsureAction::Rebuild, Some(record)) => CatalogueRequest::Rebuild(v1::RebuildIndex {
@@ -243,6 +243,32 @@ impl Connection {
             }
         };
         self.start_build(spec, &action, change).await
+    }
+
+    /// Returns the status of an index whose active version has the wanted definition. That version may have halted, or be
+    /// checking its rows again after an upgrade.
+    async fn active_status(&self, record: &IndexRecord) -> Result<EnsureStatus> {
+        let ready = || EnsureStatus::Ready(Box::new(record.clone()));
+        let number = record.active.as_ref().map_or(0, |active| active.number);
+        let progress = match self.index_progress(record.id, number).await {
+            Ok(progress) => progress,
+            // A user who may not read the indexed keys can neither see the progress nor use the index.
+            Err(error) if error.kind == ErrorKind::Denied => return Ok(ready()),
+            Err(error) if error.kind == ErrorKind::TooOld => {
+                return Ok(blocked(None, "another program is changing the index"));
+            }
+            Err(error) => return Err(error),
+        };
+        match progress.state.as_str() {
+            "halted" => Err(halted_error(&record.name, &progress)),
+            "building" => Ok(EnsureStatus::Pending {
+                record: Some(Box::new(record.clone())),
+                is_building: true,
+                status: format!("version {number} is checking its rows"),
+                progress: Some(Box::new(progress)),
+            }),
+            _ => Ok(ready()),
+        }
     }
 
     /// Sends `change`, which is the request for the action `Create` or `Rebuild`.
@@ -405,6 +431,18 @@ pub fn describe_build(progress: &IndexProgress) -> String {
         "" => format!("{rows} rows read"),
         error => format!("{rows} rows read; retrying after an error: {error}"),
     }
+}
+
+/// Returns the error for an active version that has halted.
+fn halted_error(name: &str, halted: &IndexProgress) -> Error {
+    if halted.halted_key.is_empty() {
+        return build_halted_error(name, halted);
+    }
+    Error::invalid(format!(
+        "index {name} has halted at the row {}: {}. Nothing was changed: `kvorum index status {name}` says how to continue",
+        kvorum_types::quoted_key(&halted.halted_key),
+        halted.halted_reason
+    ))
 }
 
 /// Returns the error for a build that has halted at a row that can't be indexed, or because of duplicates.

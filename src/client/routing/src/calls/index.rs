@@ -46,10 +46,20 @@ impl Connection {
         self.change_index(CatalogueRequest::Create(spec)).await
     }
 
-    /// Returns all indexes, sorted by name.
+    /// Returns all indexes, sorted by name. Fails while a restore may still add some.
     pub async fn indexes(&self) -> Result<Vec<IndexRecord>> {
-        self.index_catalogue_request(CatalogueRequest::List(true))
-            .await
+        let reply = self
+            .send_to_catalogue(SendMode::LeaderRead, CatalogueRequest::List(true))
+            .await?;
+        self.check_catalogue_complete(&reply)?;
+        Ok(reply.indexes)
+    }
+
+    fn check_catalogue_complete(&self, reply: &v1::IndexCatalogueReply) -> Result<()> {
+        if reply.restore_unfinished && !self.includes_offline {
+            return Err(Error::offline());
+        }
+        Ok(())
     }
 
     /// Returns an index with the progress of each version, or `None` if it doesn't exist.
@@ -135,7 +145,8 @@ impl Connection {
         // A repetition would start another build if the first one has been cancelled or replaced.
         first_index(
             self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild))
-                .await?,
+                .await?
+                .indexes,
         )
     }
 
@@ -276,12 +287,18 @@ impl Connection {
         first_index(self.index_catalogue_request(change).await?)
     }
 
+    /// Returns `None` if the index doesn't exist. Fails instead while a restore may still add it.
     pub async fn find_index(&self, name: &str) -> Result<Option<IndexRecord>> {
-        Ok(self
-            .index_catalogue_request(CatalogueRequest::Find(name.to_owned()))
-            .await?
-            .into_iter()
-            .next())
+        let mut reply = self
+            .send_to_catalogue(
+                SendMode::LeaderRead,
+                CatalogueRequest::Find(name.to_owned()),
+            )
+            .await?;
+        if reply.indexes.is_empty() {
+            self.check_catalogue_complete(&reply)?;
+        }
+        Ok(reply.indexes.pop())
     }
 
     pub async fn require_index(&self, name: &str) -> Result<IndexRecord> {
@@ -304,20 +321,20 @@ impl Connection {
         } else {
             SendMode::Write
         };
-        self.send_to_catalogue(mode, what).await
+        Ok(self.send_to_catalogue(mode, what).await?.indexes)
     }
 
     async fn send_to_catalogue(
         &self,
         mode: SendMode<'_>,
         what: CatalogueRequest,
-    ) -> Result<Vec<IndexRecord>> {
+    ) -> Result<v1::IndexCatalogueReply> {
         let request = Request::IndexCatalogue(v1::IndexCatalogueRequest {
             header: None,
             what: Some(what),
         });
         let reply = self.send(mode, Destination::System, &request).await?;
-        Ok(expect_reply!(reply, Reply::IndexCatalogue)?.indexes)
+        expect_reply!(reply, Reply::IndexCatalogue)
     }
 
     /// Sends a request about one version of an index. The request goes to the leader of the version's shard

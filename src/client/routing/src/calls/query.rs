@@ -8,7 +8,7 @@
 //!    unless the caller has required them with `at_least`.
 //! 2. If the caller wants the rows, read them at the page's watermark.
 //! 3. An expired row stays in the index until its deletion has been applied. If the index has such a row, repeat the
-//!    query until the row is gone.
+//!    query until the row is gone. This also applies to an unsuitable row that has made the query fail.
 
 use std::time::Duration;
 
@@ -80,7 +80,18 @@ impl Connection {
 
         let until = self.deadline.until()?;
         let wanted = self.awaited_writes(effective, at_least).await?;
-        let page = self.query_page(name, request, wanted, at_least).await?;
+        let page = match self.query_page(name, request, wanted, at_least).await {
+            Err(error)
+                if error.kind == ErrorKind::Invalid
+                    && !has_timestamp
+                    && !request.allow_incomplete =>
+            {
+                let limited = self.with_deadline_at(until.into_std());
+                let repeated = limited.repeat_after_expiries(name, request, effective, at_least);
+                Box::pin(repeated).await?.ok_or(error)?
+            }
+            page => page?,
+        };
 
         // A page at a fixed timestamp never changes, so it can't wait for expired rows to be deleted.
         let is_first_page_at_timestamp = request.read_ts > 0 && request.page_token.is_empty();
@@ -98,6 +109,34 @@ impl Connection {
         };
         let limited = self.with_deadline_at(until.into_std());
         Box::pin(limited.wait_for_expiries(name, request, page, expired_by, at_least)).await
+    }
+
+    /// Repeats a query that may have failed because of an unsuitable row, once the expired rows have left the index.
+    /// Returns `None` if the failure has another cause.
+    async fn repeat_after_expiries(
+        &self,
+        name: &str,
+        request: &v1::IndexQuery,
+        freshness: Freshness,
+        at_least: Timestamp,
+    ) -> Result<Option<v1::IndexPage>> {
+        let lenient = v1::IndexQuery {
+            allow_incomplete: true,
+            with_rows: false,
+            ..request.clone()
+        };
+        let wanted = self.awaited_writes(freshness, at_least).await?;
+        let page = match self.query_page(name, &lenient, wanted, at_least).await {
+            Err(error) if error.kind == ErrorKind::Invalid => return Ok(None),
+            page => page?,
+        };
+        if page.first_expiry_ts.is_some() {
+            let expired_by = self.expiry_cutoff(name, freshness, at_least).await?;
+            self.wait_for_expiries(name, &lenient, page, expired_by, at_least)
+                .await?;
+        }
+        let page = self.query_page(name, request, wanted, at_least).await?;
+        Ok(Some(page))
     }
 
     /// Returns the writes that a query with this freshness waits for, including those up to `at_least`.

@@ -72,6 +72,7 @@ pub async fn abandon_restore(
     // This takes over the record. If the restore is still running, its next write fails.
     writer.take_offline(&state).await?;
     if prefix.is_none() {
+        let client = client.including_offline();
         for index in client.connection().indexes().await? {
             // Unlike the writer's transactions, `drop_index` doesn't check the record. So store the record again
             // first, which fails if another command has taken over.

@@ -48,12 +48,28 @@ impl IndexCatalogue<'_> {
     /// request isn't valid in the index's current state.
     pub async fn serve(&self, what: What) -> Result<v1::IndexCatalogueReply> {
         self.0.check_leads()?;
+
+        // The restore can end during the read, and a new leader may learn of it only then.
+        let was_restoring = self.is_restoring();
+        let indexes = self.execute(what).await?;
+        Ok(v1::IndexCatalogueReply {
+            indexes,
+            restore_unfinished: was_restoring || self.is_restoring(),
+        })
+    }
+
+    /// Returns whether the restore of a whole cluster is unfinished. No other restore takes keys of the system keyspace offline.
+    fn is_restoring(&self) -> bool {
+        let state = self.0.reads.replica.group().state();
+        let leases = keyspace::lease_records();
+        state
+            .constraints
+            .is_offline(Timestamp::MAX, |range| range.covers(&leases))
+    }
+
+    async fn execute(&self, what: What) -> Result<Vec<v1::IndexRecord>> {
         let index = match &what {
-            What::List(_) => {
-                return Ok(v1::IndexCatalogueReply {
-                    indexes: self.list().await?,
-                });
-            }
+            What::List(_) => return self.list().await,
             What::Find(name) => self.find(name).await?,
             What::Create(spec) => self.create(spec).await?,
             What::Rebuild(rebuild) => self.rebuild(rebuild).await?,
@@ -70,9 +86,7 @@ impl IndexCatalogue<'_> {
             What::Cleared(version) => self.apply(IndexEvent::Cleared, version).await?,
             What::Restart(version) => self.apply(IndexEvent::Restart, version).await?,
         };
-        Ok(v1::IndexCatalogueReply {
-            indexes: index.into_iter().collect(),
-        })
+        Ok(index.into_iter().collect())
     }
 
     async fn list(&self) -> Result<Vec<v1::IndexRecord>> {

@@ -37,7 +37,8 @@ impl NameLookup {
 
         // Replace the cache with all current versions.
         let mut all = HashMap::new();
-        for index in self.client.get().await?.connection().indexes().await? {
+        let client = self.client.get().await?.including_offline();
+        for index in client.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
                 let keys = indexed_keys(&version.spec.unwrap_or_default());
                 all.insert((index.id, version.number), (index.name.clone(), keys));

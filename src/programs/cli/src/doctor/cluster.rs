@@ -185,6 +185,7 @@ async fn consumer_facts(client: &Client) -> Result<Vec<ConsumerFacts>> {
 }
 
 async fn index_facts(client: &Client) -> Result<Vec<IndexFacts>> {
+    let client = client.including_offline();
     let connection = client.connection();
     let indexes = connection.indexes().await?;
 

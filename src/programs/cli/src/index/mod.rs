@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
+use crate::objects::ObjectExt;
 use crate::output::{self, OutputFormat};
 use crate::progress::{self, Unit};
 use kvorum_types::KeyPrefix;
@@ -253,11 +254,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             };
             context.print(format!("index {name} {state}"), show::record(&record))?;
         }
-        Command::List => {
-            let indexes = client.connection().indexes().await?;
-            let json = json!({ "indexes": indexes.iter().map(show::record).collect::<Vec<_>>() });
-            context.print(show::table(&indexes), json)?;
-        }
+        Command::List => list(context, &client).await?,
         Command::Status(NameArgs { name }) => match client.connection().index(&name).await? {
             Some(status) => context.print(show::status(&status), show::status_json(&status))?,
             None => {
@@ -295,6 +292,45 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
     }
     Ok(Exit::Success)
+}
+
+async fn list(context: &CliContext, client: &Client) -> Result<(), CliError> {
+    let indexes = client.connection().indexes().await?;
+    let states = indexes.iter().map(|record| state(client, record));
+    let states = futures::future::try_join_all(states).await?;
+    let objects = indexes.iter().zip(&states);
+    let objects = objects.map(|(record, state)| show::record(record).with("state", *state));
+    let json = json!({ "indexes": objects.collect::<Vec<_>>() });
+    context.print(show::table(&indexes, &states), json)
+}
+
+/// Returns the state of an index in one word.
+async fn state(client: &Client, record: &IndexRecord) -> Result<&'static str> {
+    if record.dropped {
+        return Ok("dropped");
+    }
+    let mut is_usable = false;
+    for version in record.active.iter().chain(&record.building) {
+        let progress = client
+            .connection()
+            .index_progress(record.id, version.number);
+        match progress.await {
+            Ok(progress) if progress.state == "halted" => return Ok("halted"),
+            Ok(progress) if record.active.as_ref() == Some(version) => {
+                is_usable = progress.state != "building";
+            }
+            Ok(_) => {}
+            Err(error) if error.kind == ErrorKind::Corrupt => return Err(error),
+            // The user may not read the indexed keys, or the version's shard is unavailable.
+            Err(_) => return Ok("unknown"),
+        }
+    }
+    Ok(match record.building {
+        _ if !is_usable => "building",
+        Some(_) if record.is_built => "held",
+        Some(_) => "rebuilding",
+        None => "ready",
+    })
 }
 
 async fn drop(
@@ -372,9 +408,13 @@ fn newest(record: &IndexRecord) -> u32 {
 /// Creates an index. If `wait` is true, waits until it is built. Returns the index, and whether it is built.
 async fn create(client: &Client, spec: IndexSpec, wait: bool) -> Result<(IndexRecord, bool)> {
     let name = spec.name.clone();
-    let record = client.connection().create_index(spec).await?;
+    let record = client.connection().create_index(spec.clone()).await?;
     if !wait {
         return Ok((record, false));
+    }
+    if record.building.is_none() {
+        // The index has existed before, and may have halted.
+        return ensure(client, &spec, wait).await;
     }
     let record = wait_until_built(client, &name, newest(&record)).await?;
     Ok((record, true))

@@ -210,23 +210,10 @@ fn definition(spec: &IndexSpec) -> String {
     text
 }
 
-pub(super) fn table(indexes: &[IndexRecord]) -> String {
+pub(super) fn table(indexes: &[IndexRecord], states: &[&str]) -> String {
     let mut table = output::table(&["INDEX", "VERSION", "STATE", "DEFINITION"]);
-    for record in indexes {
+    for (record, state) in indexes.iter().zip(states) {
         let version = record.active.as_ref().or(record.building.as_ref());
-        let state = match record {
-            IndexRecord { dropped: true, .. } => "dropped",
-            IndexRecord { active: None, .. } => "building",
-            IndexRecord {
-                building: Some(_),
-                is_built: true,
-                ..
-            } => "held",
-            IndexRecord {
-                building: Some(_), ..
-            } => "rebuilding",
-            _ => "ready",
-        };
         let definition = version
             .and_then(|version| version.spec.as_ref())
             .map(definition)

@@ -275,6 +275,6 @@ async fn has_restorable_data(client: &Client, options: &RestoreOptions) -> Resul
     if options.prefix.is_some() {
         return Ok(false);
     }
-    let indexes = client.connection().indexes().await?;
+    let indexes = client.including_offline().connection().indexes().await?;
     Ok(indexes.iter().any(|index| !index.dropped))
 }

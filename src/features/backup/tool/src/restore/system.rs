@@ -70,7 +70,11 @@ impl RunningRestore<'_> {
     /// Waits until a unique index is built, because applications rely on it as soon as the restore has ended. If the
     /// cluster rejects the index, the report gets a warning.
     async fn build_unique_index(&mut self, spec: IndexSpec) -> Result<()> {
-        let client = self.writer.client.with_deadline(UNIQUE_BUILD_TIMEOUT);
+        let client = self
+            .writer
+            .client
+            .including_offline()
+            .with_deadline(UNIQUE_BUILD_TIMEOUT);
         let rejection = match client.connection().ensure_index(spec.clone()).await {
             Ok(_) => return Ok(()),
             Err(error) if error.kind == ErrorKind::Invalid => error,
