@@ -108,6 +108,80 @@ fn a_saga_outlasts_changes_of_its_definition_and_its_schedule(shell: &Shell) {
     );
 }
 
+fn a_mistyped_command_leaves_sagas_and_schedules_unchanged(shell: &Shell) {
+    let put = |code, saga: &str, cron: &str, input: &str| {
+        let words = [
+            "saga", "schedule", "put", "mine", "--saga", saga, "--cron", cron, "--input", input,
+        ];
+        shell.run_words(code, &words);
+    };
+    put(0, "nap", "0 0 1 1 *", "mine");
+    let schedules = shell.run(0, "saga schedule list --output json");
+    put(2, "npa", "0 0 1 2 *", "other");
+    put(2, "nap", "0 0", "other");
+    put(2, "nap", "0 0 1 2 *", "@missing");
+    assert_eq!(shell.run(0, "saga schedule list --output json"), schedules);
+
+    for id in ["order", "order-1"] {
+        shell.run(0, &format!("saga start nap {id} --input mine"));
+    }
+    let history = shell.run(0, "saga history order-1");
+    shell.run(2, "saga terminate order-");
+    shell.run(2, "saga reset order-1 other");
+    shell.run(0, "saga reset order mine");
+    shell.run(0, "saga terminate order");
+    assert_eq!(shell.run(0, "saga history order-1"), history);
+
+    // A saga that has ended keeps its history.
+    let history = shell.run(0, "saga history order");
+    shell.run(2, "saga reset order mine");
+    assert_eq!(shell.run(0, "saga history order"), history);
+}
+
+fn an_empty_input_removes_no_password(shell: &Shell) {
+    shell.write("password", "correct horse\n");
+    let password = std::fs::File::open(shell.0.dir.path().join("password")).expect("a file");
+    let mut create = crate::backups::on(&shell.0);
+    create
+        .args(["user", "create", "bob", "--password-stdin"])
+        .stdin(password);
+    assert!(create.output().expect("it runs").status.success());
+    let users = shell.run(0, "user list");
+    assert!(
+        shell
+            .run(2, "user set-password bob --password-stdin")
+            .contains("Nothing was changed")
+    );
+    shell.run(2, "user set-password bbo --no-password");
+    assert_eq!(shell.run(0, "user list"), users);
+}
+
+fn maintenance_keeps_rows_history_and_other_protections(shell: &Shell) {
+    shell.run(0, "put kept old");
+    let before = shell.run(0, "timestamp");
+    shell.run(0, "put kept mine");
+    for location in ["first", "second"] {
+        shell.run(0, &format!("backup schedule {location} --once"));
+    }
+    let owners = || {
+        let list = shell.run(0, "cluster protections");
+        let owners = list
+            .split_whitespace()
+            .filter(|word| word.starts_with("schedule/"));
+        owners.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let all = owners();
+    assert_eq!(all.len(), 2);
+    shell.run(1, "cluster protections --release schedule/");
+    shell.run(0, &format!("cluster protections --release {}", all[0]));
+    assert_eq!(owners(), all[1..]);
+
+    shell.run(0, "cluster compact");
+    assert_eq!(shell.run(0, "get kept"), "mine");
+    assert_eq!(shell.run(0, &format!("get kept --at {before}")), "old");
+    shell.run(0, "backup verify first");
+}
+
 fn a_new_user_replaces_no_user_or_role(shell: &Shell) {
     shell.run(0, "user create ada --no-password --grant write:keys:mine/");
     shell.run(2, "user create ada --no-password");
@@ -178,6 +252,9 @@ async fn commands_destroy_only_what_they_are_asked_to() {
     a_revocation_keeps_the_keys_that_have_left_the_lease(&shell);
     dropping_an_index_keeps_its_rows_and_other_indexes(&shell);
     a_saga_outlasts_changes_of_its_definition_and_its_schedule(&shell);
+    a_mistyped_command_leaves_sagas_and_schedules_unchanged(&shell);
+    an_empty_input_removes_no_password(&shell);
+    maintenance_keeps_rows_history_and_other_protections(&shell);
     a_new_user_replaces_no_user_or_role(&shell);
     a_benchmark_overwrites_only_the_keys_of_benchmarks(&shell);
     no_irreplaceable_file_is_overwritten(&shell);

@@ -164,8 +164,21 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
     let etcd = RealEtcd::start(&["--max-request-bytes", "3000000"]).await;
     let mut source = connect(&etcd.address).await;
     let mut target = connect(&cluster.nodes[0].etcd).await;
-    let replace = import(&cluster, &etcd, &["--no-follow", "--replace"]).output();
-    assert_fails(replace, 2, "the source has no keys");
+    let replace = || import(&cluster, &etcd, &["--no-follow", "--replace"]).output();
+    let own_keys = ["own/1", "own/2", "own/3"];
+    for key in own_keys {
+        target.put(key, "mine", None).await.expect("written");
+    }
+    assert_fails(replace(), 2, "the source has no keys");
+    source.put("other", "", None).await.expect("written");
+    assert_fails(replace(), 2, "fewer than half");
+    source.delete("other", None).await.expect("deleted");
+    for key in own_keys {
+        assert_eq!(
+            target.delete(key, None).await.expect("deleted").deleted(),
+            1
+        );
+    }
     let repeat = || import(&cluster, &etcd, &["--no-follow"]).output();
     write_round(&mut source, 0).await;
     let lease = source.lease_grant(600, None).await.expect("granted").id();

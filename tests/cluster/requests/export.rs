@@ -4,7 +4,7 @@ use std::io::Read;
 use std::process::Stdio;
 use std::time::Duration;
 
-use kvorum::client::{Batch, Expiry};
+use kvorum::client::{Batch, Expiry, IndexKind, IndexSpec};
 use kvorum::{Client, Result};
 
 use crate::incidents::command;
@@ -117,7 +117,20 @@ async fn incomplete_exports_are_rejected(shell: &Shell, client: &Client) -> Resu
     let (code, file) = shell.export(&["--at", &future]);
     assert_eq!(code, Some(2));
     let output = shell.read("import", &file, "failed/", 2).await;
-    assert!(output.contains("the export has failed"), "{output}");
+    assert!(
+        output.contains("the export has failed") && !output.contains("--on-error"),
+        "{output}"
+    );
+
+    // The message of a refused record doesn't deny that others were written.
+    let unique = IndexSpec::new("unique", IndexKind::Unique).prefix("unique/");
+    client.indexes().ensure(unique.on("number=$")).await?;
+    let duplicates = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"1\"}\n";
+    let output = shell.read("import", duplicates, "unique/", 2).await;
+    assert!(
+        output.contains("duplicate") && !output.contains("Nothing was"),
+        "{output}"
+    );
 
     // The rows exceed the capacity of the pipe, so the export can't finish before it is killed.
     let rows = (0..200).map(|number| (format!("large/{number}"), "v".repeat(5_001)));

@@ -90,6 +90,12 @@ pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
 /// The only field of the line with which a failed export ends. It contains the reason.
 pub const EXPORT_FAILED: &str = "export_failed";
 
+/// Returns the reason if `text` is the line with which a failed export ends.
+pub fn export_failure(text: &[u8]) -> Option<String> {
+    let object: Map<String, Value> = parse_json(text).ok()?;
+    Some(object.get(EXPORT_FAILED)?.to_string())
+}
+
 /// A row in the format of `export`.
 #[derive(PartialEq, Eq, Debug)]
 pub struct ExportedRow {
@@ -103,11 +109,6 @@ pub struct ExportedRow {
 pub fn exported_row(object: &str) -> Result<ExportedRow, String> {
     let object: Map<String, Value> =
         parse_json(object.as_bytes()).map_err(|error| format!("invalid JSON: {error}"))?;
-    if let Some(reason) = object.get(EXPORT_FAILED) {
-        return Err(format!(
-            "the export has failed with {reason}, so it lacks rows: export them again"
-        ));
-    }
     if let Some(name) = object
         .keys()
         .find(|name| !EXPORTED_FIELDS.contains(&name.as_str()))

@@ -79,6 +79,16 @@ impl<'a> ImportTarget<'a> {
         Ok(target)
     }
 
+    /// Counts the keys that an import with this prefix would replace, even if they are offline. May stop at `enough`.
+    pub async fn count_keys(client: &Client, prefix: Bytes, enough: u64) -> Result<u64> {
+        let mut range = key_range(Some(&KeyPrefix::plain(prefix)));
+        let mut count = 0;
+        while count < enough && !range.is_empty() {
+            count += next_rows(client, &mut range).await?.len() as u64;
+        }
+        Ok(count)
+    }
+
     /// Ends an earlier restore or import of the prefix that is complete, or has written nothing.
     async fn end_earlier_command(&mut self) -> Result<()> {
         let Some(earlier) = self.writer.progress()? else {

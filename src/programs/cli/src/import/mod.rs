@@ -369,7 +369,8 @@ impl Import {
         let message = format!(
             "{lines} of {}: {}. The import has stopped, and other records may be missing as well: import the \
              whole file again",
-            self.file, error.message
+            self.file,
+            of_one_request(&error.message)
         );
         Err(Error { message, ..error }.into())
     }
@@ -392,6 +393,18 @@ impl Import {
             }
         }
     }
+}
+
+/// Limits a remark such as "Nothing was written" to the request, because the import may have written other records.
+fn of_one_request(message: &str) -> String {
+    let mut message = message.to_owned();
+    for (nothing, subject) in [("Nothing", "This request"), ("nothing", "this request")] {
+        for verb in ["written", "done", "changed"] {
+            let remark = format!("{nothing} was {verb}");
+            message = message.replace(&remark, &format!("{subject} had no effect"));
+        }
+    }
+    message
 }
 
 /// Writes records of one shard with a single request. If the request is rejected as invalid, writes the

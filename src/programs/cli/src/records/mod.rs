@@ -213,10 +213,16 @@ impl RecordReader {
                     return Ok(None);
                 };
                 let line = element.line;
-                let record = element.text.and_then(|text| {
-                    let object = json::check_object(&text)?;
+                let text = match element.text {
+                    Ok(text) => text,
+                    Err(reason) => return Ok(Some(Err(BadLine { line, reason }))),
+                };
+                let record = json::check_object(&text).and_then(|object| {
                     self.object_record(line, object, json::compact(object).into())
                 });
+                if record.is_err() {
+                    check_export_complete(&text)?;
+                }
                 Ok(Some(record.map_err(|reason| BadLine { line, reason })))
             }
             RecordLayout::Lines | RecordLayout::Objects => self.read_line(),
@@ -247,6 +253,9 @@ impl RecordReader {
                 json::check_object(&text)
                     .and_then(|object| self.object_record(line, object, text.clone()))
             };
+            if record.is_err() {
+                check_export_complete(&text)?;
+            }
             return Ok(Some(record.map_err(|reason| BadLine { line, reason })));
         }
     }
@@ -308,6 +317,16 @@ impl Iterator for RecordReader {
         self.read()
             .map_err(|error| file_error(&self.args.file, "read", &error))
             .transpose()
+    }
+}
+
+/// Fails for the last line of a failed export. That is a fault of the whole file, which can't be skipped like an invalid line.
+fn check_export_complete(text: &[u8]) -> io::Result<()> {
+    match json::export_failure(text) {
+        None => Ok(()),
+        Some(reason) => Err(io::Error::other(format!(
+            "the export has failed with {reason}, so it lacks rows: export them again"
+        ))),
     }
 }
 

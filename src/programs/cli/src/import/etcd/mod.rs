@@ -32,6 +32,7 @@ use crate::{input, progress, serve};
 pub use connection::EtcdSourceArgs;
 use connection::{RunningEtcd, to_row};
 use kvorum_backup_tool::ImportTarget;
+use kvorum_client::Client;
 use kvorum_etcd::pb::WatchResponse;
 use kvorum_etcd::pb::event::EventType;
 use kvorum_types::{Error, ErrorKind, Result};
@@ -101,12 +102,8 @@ pub async fn run(
     let client = context.client().await?.with_deadline(retry_timeout);
     let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
     let checked = source.check(&prefix).await.map_err(unwritten)?;
-    if checked == 0 && args.replace {
-        return Err(Error::invalid(
-            "the source has no keys, so --replace would only delete those of the cluster. Nothing was written: check the \
-             source",
-        )
-        .into());
+    if args.replace {
+        check_replacement(&client, &prefix, checked).await?;
     }
     let (name, revision) = source.identify().await.map_err(unwritten)?;
     let target = ImportTarget::begin(&client, prefix.clone(), name, revision, args.replace).await?;
@@ -146,6 +143,24 @@ pub async fn run(
         .map_err(|error| import.unfinished(&error))?;
     import.report(context, "finished", "Clients can switch over now.")?;
     Ok(Exit::Success)
+}
+
+/// Refuses a source that is empty or has far fewer keys than the cluster, as after a mistyped address.
+async fn check_replacement(client: &Client, prefix: &Bytes, source_keys: u64) -> Result<()> {
+    if source_keys == 0 {
+        return Err(Error::invalid(
+            "the source has no keys, so --replace would only delete those of the cluster. Nothing was written: check the \
+             source",
+        ));
+    }
+    let own_keys = ImportTarget::count_keys(client, prefix.clone(), 2 * source_keys + 1).await?;
+    if own_keys > 2 * source_keys {
+        return Err(Error::invalid(format!(
+            "the source has {source_keys} keys, fewer than half of those that --replace would delete or overwrite. Nothing \
+             was written: check the source and --prefix. If they are right, create a backup, and delete the cluster's keys first"
+        )));
+    }
+    Ok(())
 }
 
 impl EtcdImport<'_> {
