@@ -20,6 +20,7 @@ mod indexes;
 mod large_data;
 mod leases;
 mod observability;
+mod private_files;
 mod python;
 mod raw;
 mod requests;

@@ -45,7 +45,13 @@ async fn a_deletion_is_advised_only_if_the_restore_would_then_succeed() -> Resul
     assert_refused("gone/", 2, "no keys with this prefix");
     assert_refused("empty/", 2, "no keys with this prefix");
     assert_refused("leased/", 2, "doesn't have their leases");
-    assert_refused("old/ --at 2026-01-01T00:00:00Z", 2, "no backup covers");
+    assert_refused(
+        "old/ --at 2026-01-01T00:00:00Z",
+        2,
+        "no backup covers 2026-01-01",
+    );
+    let early = backups.fail(on(&cluster), "restore --at 2020-01-01T00:00:00Z", 2);
+    assert!(early.contains("no backup covers this time"), "{early}");
     assert_refused(
         &format!("old/ --key-file {}", wrong_key.key_file().display()),
         7,
@@ -126,6 +132,15 @@ async fn pruning_deletes_nothing_unless_the_remaining_backups_can_be_restored() 
     backups.fail(on(&cluster), "schedule --once --keep 0s", 8);
     backups.write(&data[1], Some(&content));
     assert!(backups.files("").starts_with(&all));
+
+    // An unreadable backup is reported, even if nothing relies on it, or nothing is deleted.
+    for file in &manifests[..2] {
+        let content = backups.read(file);
+        backups.write(file, Some(&content[1..]));
+        let output = backups.fail(kvorum(), "prune --keep 1h", 1);
+        assert!(output.contains(file), "{output}");
+        backups.write(file, Some(&content));
+    }
 
     // Damage to an obsolete backup doesn't matter.
     backups.write(&data[0], None);

@@ -1,4 +1,5 @@
-//! The files of a data directory. Methods without a comment behave like those in `std::fs`.
+//! The files of a data directory. Methods without a comment behave like those in `std::fs`, but new files
+//! and directories are [private](crate::private).
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,7 @@ use std::{fs, io};
 
 use rustix::io::Errno;
 
-use crate::{Simulator, simulator};
+use crate::{Simulator, private, simulator};
 
 #[inline]
 pub fn file_system() -> &'static dyn FileSystem {
@@ -70,7 +71,7 @@ struct RealFileSystem;
 
 impl FileSystem for RealFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
-        fs::OpenOptions::new()
+        private::file()
             .read(true)
             .write(mode != OpenMode::Read)
             .create(matches!(mode, OpenMode::Create | OpenMode::Truncate))
@@ -98,7 +99,7 @@ impl FileSystem for RealFileSystem {
     }
 
     fn create_dir_all(&self, directory: &Path) -> io::Result<()> {
-        fs::create_dir_all(directory)
+        private::create_dir_all(directory)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

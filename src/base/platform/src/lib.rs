@@ -18,6 +18,8 @@ pub mod fs;
 mod keyed_locks;
 pub mod net;
 #[cfg(feature = "server")]
+pub mod private;
+#[cfg(feature = "server")]
 pub mod sync_mark;
 pub mod task;
 pub mod thread;

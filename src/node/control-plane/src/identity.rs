@@ -31,6 +31,26 @@ const RELEASE_FORMAT: u32 = 100;
 pub const FILE_NAME: &str = "node.json";
 pub const COPY_NAME: &str = "node.copy.json";
 
+/// The entries that a node creates in its data directory. Further ones add an extension to these names.
+const ENTRIES: [&str; 16] = [
+    FILE_NAME,
+    COPY_NAME,
+    "audit.log",
+    "audit-denied.log",
+    "audit-excess.log",
+    "copy.json",
+    "damaged",
+    "discarded",
+    "forked.json",
+    "init.json",
+    "log",
+    "probe",
+    "rebuild.json",
+    "recovery.unfinished",
+    "reserve",
+    "store",
+];
+
 /// The cluster of a node, and the node's ID in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Membership {
@@ -98,6 +118,14 @@ pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
         write(data_dir, &identity)?;
     }
     Ok(identity)
+}
+
+/// Takes all permissions for a data directory from other users. If it also has other files, these stay accessible.
+pub fn make_private(data_dir: &Path) {
+    kvorum_platform::private::tighten(data_dir, |name| {
+        let mut endings = ENTRIES.iter().filter_map(|entry| name.strip_prefix(entry));
+        endings.any(|ending| ending.is_empty() || ending.starts_with('.'))
+    });
 }
 
 /// Returns the cluster version of a member, which stores each new version in `data_dir`. A directory with an older

@@ -1,6 +1,6 @@
 //! Child processes and their logs.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -31,7 +31,10 @@ impl Process {
     /// Starts `command`, and appends its output to `log`. Its standard input is a pipe, which is closed when
     /// the parent exits for any reason.
     pub fn spawn(command: &mut Command, log: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).open(log);
+        let file = kvorum_platform::private::file()
+            .create(true)
+            .append(true)
+            .open(log);
         let file = file.map_err(|error| {
             io::Error::new(
                 error.kind(),

@@ -183,6 +183,7 @@ pub(crate) async fn open(
     kvorum_member::disk_space::free_space_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir, config.supported_versions())
         .map_err(|error| store::with_advice(&config.data_dir, error))?;
+    identity::make_private(&config.data_dir);
     let security = NodeSecurity::open(&config, &grpc_addr)?;
     if security.uses_tls() {
         secured::set_requires_tls(&config.data_dir, true)?;

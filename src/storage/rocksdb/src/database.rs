@@ -66,7 +66,8 @@ impl Database {
         let exists = manifest::check_manifest(path)?;
         let database = Self::open_with(path, options, |mut db_options, tables| {
             db_options.create_if_missing(!exists);
-            std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
+            kvorum_platform::private::create_dir_for_library(path)
+                .map_err(|error| io_error("create", path, &error))?;
             DB::open_cf_descriptors(&db_options, path, tables)
                 .map_err(|error| open_error(path, &error))
         })?;

@@ -127,7 +127,7 @@ impl RocksEngine {
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self> {
         let mut engine = Self::new(Database::open(path, options)?, path, options);
         let staging_dir = &engine.staging_dir;
-        std::fs::create_dir_all(staging_dir)
+        kvorum_platform::private::create_dir_for_library(staging_dir)
             .map_err(|error| io_error("create", staging_dir, &error))?;
         let last_staging = staging::recover(staging_dir)?;
         engine.next_staging = AtomicU64::new(last_staging + 1);

@@ -24,6 +24,7 @@ use rocksdb::{ColumnFamily, IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::database::{Database, engine_error, io_error};
 use super::staged_contents::{self, Contents, table_path};
+use kvorum_platform::private;
 use kvorum_platform::reached;
 use kvorum_rows::engine::{Family, StagedName, Staging, out_of_order};
 use kvorum_types::{Error, ErrorKind, Result};
@@ -83,7 +84,7 @@ pub(super) fn recover(dir: &Path) -> Result<u64> {
 /// Checks that `dir` is writable. Without this check, a node would start, and then never receive a replica.
 fn check_permissions(dir: &Path) -> Result<()> {
     // `recover` removes the probe. Other errors, such as a full disk, must not prevent a start.
-    match std::fs::create_dir(dir.join(format!("probe{UNFINISHED}"))) {
+    match private::create_dir_all(&dir.join(format!("probe{UNFINISHED}"))) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             Err(io_error("write to", dir, &error))
         }
@@ -227,7 +228,8 @@ impl RocksStaging {
     pub(super) fn begin(parent: &Path, number: u64) -> Result<Self> {
         let name = format!("{number:020}");
         let path = unfinished_path(parent, number);
-        std::fs::create_dir_all(&path).map_err(|error| io_error("create", &path, &error))?;
+        private::create_dir_for_library(&path)
+            .map_err(|error| io_error("create", &path, &error))?;
         Ok(Self {
             parent: parent.to_path_buf(),
             name,

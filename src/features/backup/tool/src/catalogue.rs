@@ -1,6 +1,7 @@
 //! The backups in a location: listing them, and choosing those for a restore.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{StreamExt, TryStreamExt};
 
@@ -200,7 +201,7 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
     let mut covered_through = None;
     for period in covered {
         if let Some(after) = covered_through
-            && after < *period.start()
+            && after < period.start().prev()
         {
             gaps.push(RestoreGap {
                 after,
@@ -238,9 +239,21 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
     Err(match next.map(BackupEntry::manifest) {
         Some(Err(error)) => Error::new(error.kind, format!("{error}{advice}")),
         _ => Error::invalid(format!(
-            "no backup covers the timestamp {at}: see `kvorum backup list`{advice}"
+            "no backup covers {}: see `kvorum backup list`{advice}",
+            describe(at)
         )),
     })
+}
+
+/// Describes a timestamp, which the user may have given as a time.
+fn describe(at: Timestamp) -> String {
+    /// RFC 3339 has no later times.
+    const YEAR_10000_MS: u64 = 253_402_300_800_000;
+    if at.unix_ms() >= YEAR_10000_MS {
+        return format!("the timestamp {at}");
+    }
+    let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.unix_ms()));
+    format!("{time} (timestamp {at})")
 }
 
 #[cfg(test)]
@@ -346,5 +359,11 @@ pub(crate) mod tests {
                 .message
                 .contains("20-incremental is missing")
         );
+    }
+
+    #[test]
+    fn a_gap_has_at_least_one_timestamp() {
+        assert!(gaps(&entries(&[(10, None), (11, None)])).is_empty());
+        assert_eq!(gaps(&entries(&[(10, None), (12, None)])).len(), 1);
     }
 }

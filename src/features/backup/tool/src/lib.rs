@@ -21,6 +21,7 @@ mod source;
 mod storage_error;
 mod target;
 
+mod directory;
 mod location;
 
 mod catalogue;
@@ -45,7 +46,7 @@ pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, uns
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
-pub use prune::prune;
+pub use prune::{PruneReport, prune};
 pub use restore::{RestoreReport, restore};
 pub use restore_record::RestoreOptions;
 pub use schedule::{ScheduleOptions, create_scheduled};

@@ -5,8 +5,6 @@
 //! after this decision.
 
 use std::collections::BTreeSet;
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +13,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode};
 use url::Url;
 
+use crate::directory::BackupDirectory;
 use crate::storage_error::{is_missing_file, storage_error};
 use kvorum_backup_format::archive::ArchiveReader;
 use kvorum_backup_format::envelope::{EncryptionKey, damaged, seal, unseal};
@@ -49,7 +48,7 @@ pub struct BackupLocation {
     medium: BackupMedium,
     root: Path,
     /// Set if the location is a directory.
-    directory: Option<std::path::PathBuf>,
+    directory: Option<Arc<BackupDirectory>>,
     key: Option<EncryptionKey>,
 }
 
@@ -63,8 +62,7 @@ impl BackupLocation {
     ///
     /// `Invalid` if the location can't be used. `Corrupt` if it is a damaged file.
     pub fn open(location: &str, key: Option<EncryptionKey>, create: bool) -> Result<Self> {
-        // Omit the location's query, which may contain credentials.
-        let shown = location.split('?').next().unwrap_or_default();
+        let shown = without_credentials(location);
         let unusable = |error: &dyn std::fmt::Display| {
             Error::invalid(format!("can't use {shown} for backups: {error}"))
         };
@@ -79,10 +77,7 @@ impl BackupLocation {
         let is_url = directory.contains("://");
         if !is_url {
             let exists = if create {
-                DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(directory)
+                kvorum_platform::private::create_dir_all(directory.as_ref())
             } else {
                 std::fs::read_dir(directory).map(drop)
             };
@@ -91,7 +86,7 @@ impl BackupLocation {
                 LocalFileSystem::new_with_prefix(directory).map_err(|error| unusable(&error))?;
             let medium = BackupMedium::Store(Arc::new(store.with_fsync(true)));
             return Ok(Self {
-                directory: Some(directory.into()),
+                directory: Some(Arc::new(BackupDirectory::new(directory.into()))),
                 ..Self::new(medium, key)
             });
         }
@@ -174,7 +169,17 @@ impl BackupLocation {
         }
     }
 
+    /// Must precede each write of a backup's file.
+    async fn prepare_write(&self, id: &str) -> Result<()> {
+        let Some(directory) = self.directory.clone() else {
+            return Ok(());
+        };
+        let id = id.to_owned();
+        run_blocking("creating a directory", move || directory.prepare(&id)).await
+    }
+
     async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<()> {
+        self.prepare_write(id).await?;
         let written = self.store()?.put(&self.path(id, name), file.into()).await;
         written
             .map(drop)
@@ -264,6 +269,7 @@ impl BackupLocation {
                 Some(manifest) => self.seal_manifest(id, MANIFEST, manifest)?,
                 None => self.seal_discarded(id)?,
             };
+            self.prepare_write(id).await?;
             match self
                 .store()?
                 .put_opts(
@@ -372,15 +378,9 @@ impl BackupLocation {
         self.delete(&self.path(id, MANIFEST)).await?;
 
         // After a crash, a directory can contain temporary files, which object_store doesn't list.
-        let Some(directory) = &self.directory else {
-            return Ok(());
-        };
-        match std::fs::remove_dir_all(directory.join(id)) {
-            Ok(()) => Ok(()),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(Error::unavailable(format!(
-                "can't delete the directory of {id}: {error}"
-            ))),
+        match &self.directory {
+            Some(directory) => directory.remove(id),
+            None => Ok(()),
         }
     }
 
@@ -389,6 +389,15 @@ impl BackupLocation {
             Err(error) if is_missing_file(&error) => Ok(()),
             deleted => deleted.map_err(storage_error(&format!("delete {path}"))),
         }
+    }
+}
+
+/// Returns a location without its query, user and password.
+fn without_credentials(location: &str) -> String {
+    let location = location.split('?').next().unwrap_or_default();
+    match (location.split_once("://"), location.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) if scheme != "file" => format!("{scheme}://{rest}"),
+        _ => location.to_owned(),
     }
 }
 
@@ -414,6 +423,14 @@ fn about(id: &str, name: &str) -> impl FnOnce(Error) -> Error {
 mod tests {
     use super::*;
     use kvorum_types::Timestamp;
+
+    #[test]
+    fn errors_show_no_credentials() {
+        for url in ["ftp://ada:hunter2@host/path", "ftp://host/path?key=hunter2"] {
+            let error = BackupLocation::open(url, None, false).err().unwrap();
+            assert!(error.message.contains("ftp://host/path for"), "{error}");
+        }
+    }
 
     #[tokio::test]
     async fn commands_that_complete_and_discard_a_backup_at_once_agree() {

@@ -7,12 +7,21 @@ use std::collections::BTreeSet;
 use crate::catalogue::{BackupEntry, BackupState, Catalogue, read_catalogue};
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
-use crate::verify::verify;
+use crate::verify::{BackupProblem, verify};
 use kvorum_backup_format::manifest::BackupKind;
 use kvorum_types::{Error, Result, Timestamp};
 
-/// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. Returns their ids. With
-/// `dry_run`, only returns the ids. If there are any, first reads all files of the backups that are needed.
+/// The result of [`prune`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PruneReport {
+    /// The ids of the backups that are not needed.
+    pub deleted: Vec<String>,
+    /// The backups whose manifests are damaged or can't be decrypted. They are never deleted.
+    pub unreadable: Vec<BackupProblem>,
+}
+
+/// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. With
+/// `dry_run`, only reports them. If there are any, first reads all files of the backups that are needed.
 ///
 /// # Errors
 ///
@@ -22,10 +31,19 @@ pub async fn prune(
     oldest: Timestamp,
     dry_run: bool,
     progress: ReportProgress<'_>,
-) -> Result<Vec<String>> {
+) -> Result<PruneReport> {
     let Catalogue { entries, discarded } = read_catalogue(location).await?;
+    let mut report = PruneReport::default();
+    for entry in &entries {
+        if let BackupState::Unreadable(error) = &entry.state {
+            report.unreadable.push(BackupProblem {
+                backup: entry.id.clone(),
+                error: error.clone(),
+            });
+        }
+    }
     let Some(base) = oldest_base(&entries, oldest) else {
-        return Ok(Vec::new());
+        return Ok(report);
     };
     let ids: Vec<String> = obsolete(&entries, oldest)
         .into_iter()
@@ -34,11 +52,12 @@ pub async fn prune(
     if !ids.is_empty() {
         check_restorable(location, &replacements(&entries, base, &ids), progress).await?;
     }
+    report.deleted = ids;
     if dry_run {
-        return Ok(ids);
+        return Ok(report);
     }
 
-    for id in &ids {
+    for id in &report.deleted {
         location.delete_backup(id).await?;
     }
 
@@ -48,7 +67,7 @@ pub async fn prune(
             location.delete_backup(&backup.id).await?;
         }
     }
-    Ok(ids)
+    Ok(report)
 }
 
 /// Returns the backups on which restores rely once those with the ids `obsolete` are gone.

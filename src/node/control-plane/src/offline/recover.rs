@@ -259,7 +259,10 @@ fn write_version(
 /// excludes other recoveries until the file is closed.
 fn prepare(target: &Path) -> std::io::Result<File> {
     identity::create_dir_durably(target)?;
-    let unfinished = File::create(target.join(UNFINISHED))?;
+    identity::make_private(target);
+    let mut empty_file = kvorum_platform::private::file();
+    empty_file.write(true).create(true).truncate(true);
+    let unfinished = empty_file.open(target.join(UNFINISHED))?;
     unfinished.try_lock().map_err(|error| {
         std::io::Error::other(format!("another recovery is using it ({error})"))
     })?;
@@ -268,8 +271,8 @@ fn prepare(target: &Path) -> std::io::Result<File> {
     // Leave an empty store. Also empty its *sync mark*, the file that records what an earlier attempt has synced. Otherwise,
     // the empty store would be refused as one that has lost its data.
     let store = identity::store_dir(target);
-    File::create(kvorum_platform::sync_mark::SyncMark::path(&store))?;
-    fs::create_dir_all(&store)?;
+    empty_file.open(kvorum_platform::sync_mark::SyncMark::path(&store))?;
+    kvorum_platform::private::create_dir_all(&store)?;
     for entry in fs::read_dir(store)? {
         fs::remove_file(entry?.path())?;
     }

@@ -3,9 +3,8 @@
 //! Each file has a thread that appends lines and syncs them. When a file is full, it is renamed: `audit.log` to
 //! `audit.log.1`, `audit.log.1` to `audit.log.2`, and so on. The oldest file is deleted.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, TrySendError};
 use std::time::{Duration, Instant};
@@ -137,10 +136,9 @@ struct RotatingFile {
 impl RotatingFile {
     /// Appends and syncs. The file is opened each time, so other tools may move it away.
     fn append(&self, lines: &[u8]) -> io::Result<()> {
-        let mut file = OpenOptions::new()
+        let mut file = kvorum_platform::private::file()
             .create(true)
             .append(true)
-            .mode(0o600)
             .open(&self.path)?;
         let size_bytes = file.metadata()?.len();
         file.write_all(lines)?;

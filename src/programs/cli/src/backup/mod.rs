@@ -5,7 +5,6 @@ mod schedule;
 mod show;
 
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -112,7 +111,8 @@ pub enum Command {
     },
     /// Delete the backups that are only needed to restore older states.
     ///
-    /// First verifies the backups that remain. If one of them is damaged, nothing is deleted.
+    /// First verifies the backups that remain. If one of them is damaged, nothing is deleted. A backup with an unreadable
+    /// manifest is never deleted; the exit code is then 1.
     Prune {
         #[command(flatten)]
         location: LocationArgs,
@@ -140,6 +140,10 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
         return Ok(Timestamp(number));
     }
     match humantime::parse_rfc3339_weak(text) {
+        Ok(time) if timestamp_at(time) == Timestamp::ZERO => Err(format!(
+            "no backup covers this time, because timestamps begin after {}: see `kvorum backup list`",
+            crate::output::time(Timestamp::UNIX_OFFSET_MS)
+        )),
         Ok(time) => Ok(timestamp_at(time)),
         Err(error) => Err(format!(
             "{error}; give a timestamp from `kvorum timestamp`, or a time in UTC, such as 2026-12-24T18:00:00Z"
@@ -255,9 +259,9 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 .checked_sub(keep)
                 .map_or(Timestamp::ZERO, timestamp_at);
             let location = location.open(false)?;
-            let ids =
+            let report =
                 kvorum_backup_tool::prune(&location, oldest, dry_run, &progress_bars()).await?;
-            show::pruned(context, &ids, dry_run)?;
+            return show::pruned(context, &report, dry_run);
         }
         Command::Schedule(args) => schedule::run(context, &args).await?,
         Command::CreateKey { file } => create_key(context, &file)?,
@@ -323,10 +327,9 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
 
 fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {
     let write = || {
-        let mut file = std::fs::OpenOptions::new()
+        let mut file = kvorum_platform::private::file()
             .write(true)
             .create_new(true)
-            .mode(0o600)
             .open(path)?;
         writeln!(file, "{}", EncryptionKey::generate())?;
         file.sync_all()?;

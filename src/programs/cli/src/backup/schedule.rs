@@ -138,9 +138,12 @@ async fn prune(
     };
     let keep_ms = keep.as_millis().try_into().unwrap_or(u64::MAX);
     let oldest = Timestamp::from_ms(now.ms().saturating_sub(keep_ms));
-    let ids = kvorum_backup_tool::prune(location, oldest, false, &show::progress_bars()).await?;
-    if !ids.is_empty() {
-        show::pruned(context, &ids, false)?;
+    let report = kvorum_backup_tool::prune(location, oldest, false, &show::progress_bars()).await?;
+    for problem in &report.unreadable {
+        tracing::error!(backup = problem.backup, error = %problem.error, "a backup is unreadable, and is never deleted");
+    }
+    if !report.deleted.is_empty() {
+        show::pruned(context, &report, false)?;
     }
     Ok(())
 }

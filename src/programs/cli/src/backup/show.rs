@@ -7,11 +7,13 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::context::CliContext;
-use crate::exit::CliError;
+use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells, or_dash};
 use crate::progress::{self, Unit};
-use kvorum_backup_tool::{BackupEntry, BackupKind, BackupState, CreatedBackup, RestoreReport};
+use kvorum_backup_tool::{
+    BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport, RestoreReport,
+};
 use kvorum_types::Timestamp;
 
 /// The interval of the lines that replace a progress bar if there is no terminal.
@@ -59,11 +61,16 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
 pub fn gap_lines(entries: &[BackupEntry]) -> String {
     let mut lines = String::new();
     for gap in kvorum_backup_tool::gaps(entries) {
-        lines += &format!(
-            "\ngap: the time between {} and {} can't be restored",
-            time(gap.after),
-            time(gap.before)
-        );
+        let (after, before) = (time(gap.after), time(gap.before));
+        let period = if after == before {
+            format!(
+                "less than a millisecond at {after}, between the timestamps {} and {},",
+                gap.after, gap.before
+            )
+        } else {
+            format!("the time between {after} and {before}")
+        };
+        lines += &format!("\ngap: {period} can't be restored");
     }
     lines
 }
@@ -199,15 +206,19 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     context.print(text, object)
 }
 
-pub fn pruned(context: &CliContext, ids: &[String], dry_run: bool) -> Result<(), CliError> {
-    let lines: Vec<String> = ids
-        .iter()
-        .map(|id| format!("{} {id}", if dry_run { "would delete" } else { "deleted" }))
-        .collect();
-    let text = if ids.is_empty() {
-        "all backups are still needed".to_owned()
-    } else {
-        lines.join("\n")
-    };
-    context.print(text, json!({ "deleted": ids, "dry_run": dry_run }))
+pub fn pruned(context: &CliContext, report: &PruneReport, dry_run: bool) -> Result<Exit, CliError> {
+    let verb = if dry_run { "would delete" } else { "deleted" };
+    let mut lines = Vec::from_iter(report.deleted.iter().map(|id| format!("{verb} {id}")));
+    let mut unreadable = Vec::new();
+    for BackupProblem { backup, error } in &report.unreadable {
+        lines.push(format!(
+            "kept {backup}, which can't be restored: {error}. If it is damaged, create a full backup, and delete its directory"
+        ));
+        unreadable.push(json!({ "backup": backup, "error": error.message }));
+    }
+    if lines.is_empty() {
+        lines.push("all backups are still needed".to_owned());
+    }
+    let json = json!({ "deleted": report.deleted, "unreadable": unreadable, "dry_run": dry_run });
+    context.answer(unreadable.is_empty(), lines.join("\n"), json)
 }

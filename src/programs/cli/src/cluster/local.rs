@@ -1,6 +1,7 @@
 //! `kvorum cluster local`: run a development cluster on this machine, one process per node.
 
 use std::fs::File;
+use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use crate::serve;
 use kvorum_access::ROOT_USER;
 use kvorum_client::TlsFiles;
 use kvorum_launcher::Ports;
+use kvorum_platform::private;
 use kvorum_protocol::v1::{GetStatusReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{Error, Result};
@@ -107,13 +109,15 @@ impl ClusterFile {
         let next = path.with_extension("json.next");
         let text = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::invalid(format!("can't encode cluster.json: {error}")))?;
-        std::fs::write(&next, text).map_err(|error| file_error(&next, "write", &error))?;
+        create_file(&next)
+            .and_then(|mut file| file.write_all(&text))
+            .map_err(|error| file_error(&next, "write", &error))?;
         std::fs::rename(&next, path).map_err(|error| file_error(path, "write", &error))
     }
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    std::fs::create_dir_all(&args.dir).map_err(|error| file_error(&args.dir, "create", &error))?;
+    private::create_dir_all(&args.dir).map_err(|error| file_error(&args.dir, "create", &error))?;
     let dir = args
         .dir
         .canonicalize()
@@ -121,6 +125,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let _lock = lock(&dir)?;
     let path = dir.join("cluster.json");
     let existing = ClusterFile::read(&path)?;
+    private::tighten(&dir, is_of_cluster);
     let stop = serve::stop_on_signals()?;
 
     // The command connects as root if the cluster uses TLS.
@@ -184,10 +189,26 @@ async fn supervise(
     Ok(Exit::Success)
 }
 
+/// Returns whether this command has created an entry of its directory.
+fn is_of_cluster(name: &str) -> bool {
+    let stem = name.split('.').next().unwrap_or_default();
+    let number = stem.strip_prefix("node-");
+    number.is_some_and(|number| number.parse::<usize>().is_ok())
+        || ["cluster.json", "supervisor.lock", CERTIFICATES].contains(&name)
+}
+
+fn create_file(path: &Path) -> std::io::Result<File> {
+    private::file()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(path)
+}
+
 /// Locks the directory, so that a second supervisor can't start the same nodes.
 fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("supervisor.lock");
-    let file = File::create(&path).map_err(|error| file_error(&path, "create", &error))?;
+    let file = create_file(&path).map_err(|error| file_error(&path, "create", &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => Err(Error::denied(format!(

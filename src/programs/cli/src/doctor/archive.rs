@@ -79,13 +79,16 @@ async fn diagnostics(
 /// Writes a compressed tar file. Fails if the file exists.
 pub fn write(path: &Path, files: &[ArchivedFile]) -> io::Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(
-        std::fs::File::create_new(path)?,
+        kvorum_platform::private::file()
+            .write(true)
+            .create_new(true)
+            .open(path)?,
         Compression::default(),
     ));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
-        header.set_mode(0o644);
+        header.set_mode(0o600);
         header.set_mtime(
             SystemTime::UNIX_EPOCH
                 .elapsed()
