@@ -623,12 +623,7 @@ async fn a_nearly_empty_source_neither_starts_nor_continues_a_rebuild() {
                        IF (SELECT watermark IS NULL FROM kvorum_sinks) THEN RAISE 'interrupted'; END IF; RETURN NULL;
                      END $$; CREATE TRIGGER fail AFTER DELETE ON shop EXECUTE FUNCTION fail()";
     server.sql(interrupt).await.unwrap();
-    assert_fails(
-        shop(&source, &server, &[]).rebuild(),
-        Invalid,
-        "interrupted",
-    )
-    .await;
+    assert_fails(shop(&source, &server, &[]).rebuild(), Invalid, "P0001").await;
     server.sql("DROP TRIGGER fail ON shop").await.unwrap();
     assert_fails(shop(&other, &server, &[]), Invalid, "fewer than half").await;
     assert_eq!(rows(&server).await, "k/a=1 k/b=1 k/c=1");

@@ -118,7 +118,7 @@ fn a_check_that_returns_neither_true_nor_false_has_failed() {
         .expect("the attempt is running");
     let check = dispatch(&mut machine, TaskKind::Check);
     let why = complete(&mut machine, check, "{\"done\"".into()).expect("the result is rejected");
-    assert!(why.contains(r#"returned "{\"done\"""#), "{why}");
+    assert!(why.contains("of 7 bytes") && !why.contains("done"), "{why}");
     assert_eq!(machine.status(check), TaskStatus::Failed);
 }
 
