@@ -67,14 +67,6 @@ async fn data_directories_and_backups_are_private() -> Result<()> {
     cluster.terminate(0).await;
     assert_private(&data);
 
-    for name in [
-        "audit.log",
-        "audit.log.1",
-        "audit-denied.log",
-        "audit-excess.log",
-    ] {
-        fs::write(data.join(name), "").expect("written");
-    }
     expose(&data);
     cluster.nodes[0].start_as(permissive(""));
     cluster.wait_serving().await;

@@ -32,7 +32,7 @@ pub const FILE_NAME: &str = "node.json";
 pub const COPY_NAME: &str = "node.copy.json";
 
 /// The entries that a node creates in its data directory. Further ones add an extension to these names.
-const ENTRIES: [&str; 16] = [
+const ENTRIES: [&str; 17] = [
     FILE_NAME,
     COPY_NAME,
     "audit.log",
@@ -48,6 +48,7 @@ const ENTRIES: [&str; 16] = [
     "rebuild.json",
     "recovery.unfinished",
     "reserve",
+    "security.json",
     "store",
 ];
 
