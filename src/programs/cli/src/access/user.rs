@@ -63,6 +63,7 @@ pub enum Command {
     /// Choose which certificates authenticate a user. By default, all with its name do, or none if an earlier user had
     /// this name.
     #[command(group = clap::ArgGroup::new("accepted").required(true))]
+    #[command(override_usage = "kvorum user set-certificates <NAME> <FILE...|--none|--any>")]
     SetCertificates {
         /// The user.
         name: String,
