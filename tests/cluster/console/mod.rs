@@ -112,6 +112,27 @@ async fn users_log_in_and_see_only_what_their_roles_allow() {
     );
 }
 
+/// Runs a scenario on a node with TLS, and with the users `admin` and `reader`.
+async fn browse_with_users(name: &str) {
+    let cluster = SecureCluster::start(1, 1).await;
+    cluster.create_user("admin", "admin cluster");
+    cluster.create_user("reader", "read keys expired");
+    let node = json!({ "url": format!("https://{}/", cluster.nodes[0].http) });
+    run_scenario(name, vec![node], &cluster.command("root"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: run scripts/test --full"]
+async fn the_editor_loses_no_text_and_links_report_missing_targets() {
+    browse_with_users("editor").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: run scripts/test --full"]
+async fn a_logout_also_ends_cached_pages_and_other_tabs() {
+    browse_with_users("logout").await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "changes the images in docs/: run scripts/console screenshots"]
 async fn take_screenshots() {

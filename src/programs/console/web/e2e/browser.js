@@ -63,16 +63,19 @@ function mismatch(method, path, status, body) {
 }
 
 /** Collects script errors, violations of the content security policy, external requests, and undocumented replies. */
-function watch(page, problems) {
+function watch(page, problems, otherSite) {
   page.on("pageerror", (error) => problems.push(error.stack));
-  page.on("dialog", (dialog) => problems.push(`a script has opened a dialog: ${dialog.message()}`));
+  page.on("dialog", (dialog) => {
+    if (dialog.type() !== "beforeunload") problems.push(`a script has opened a dialog: ${dialog.message()}`);
+  });
   page.on("console", (message) => {
     // Chromium also logs replies with an error status, which the scenarios cause on purpose.
     if (message.type() === "error" && !message.text().startsWith("Failed to load resource"))
       problems.push(message.text());
   });
   page.on("request", (request) => {
-    if (!request.url().startsWith(nodes[0].url)) problems.push(`an external request: ${request.url()}`);
+    if (![nodes[0].url, otherSite].some((site) => site && request.url().startsWith(site)))
+      problems.push(`an external request: ${request.url()}`);
   });
   page.on("requestfinished", async (request) => {
     const { pathname } = new URL(request.url());
@@ -85,11 +88,13 @@ function watch(page, problems) {
   });
 }
 
-/** Runs a scenario in a new browser. Fails if `watch` has found a problem. */
-export async function withPage(scenario, { isWatched = true } = {}) {
+/** Runs a scenario in a new browser. Fails if `watch` has found a problem. It may visit the URL `otherSite`. */
+export async function withPage(scenario, { isWatched = true, otherSite } = {}) {
   const browser = await chromium.launch({
     executablePath: findChromium(),
     args: ["--disable-gpu", "--disable-quic", "--no-proxy-server"],
+    // Users' browsers have this cache.
+    ignoreDefaultArgs: ["--disable-back-forward-cache"],
   });
   try {
     const context = await browser.newContext({
@@ -99,7 +104,7 @@ export async function withPage(scenario, { isWatched = true } = {}) {
     });
     context.setDefaultTimeout(TIMEOUT_MS);
     const [page, problems] = [await context.newPage(), []];
-    if (isWatched) watch(page, problems);
+    if (isWatched) watch(page, problems, otherSite);
     await scenario(page).catch(async (error) => {
       console.error(`${page.url()} shows:\n${await page.innerText("body")}\nProblems:`, problems);
       throw error;
@@ -123,6 +128,13 @@ export function controls(page) {
     row: (table, text) => byRole("table")(table).locator("tbody tr").filter({ hasText: text }),
     section: (name) => page.getByRole("navigation", { name: "Sections" }).getByRole("link", { name }),
   };
+}
+
+export async function logIn(page, user, password = process.env.CONSOLE_PASSWORD) {
+  const { button, field } = controls(page);
+  await field("User").fill(user);
+  await field("Password").fill(password);
+  await button("Log in").click();
 }
 
 /** The pages whose layout has been checked. */

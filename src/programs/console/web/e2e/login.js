@@ -1,21 +1,16 @@
 // Logs in to a cluster with TLS as a user with few permissions, and as a user who may write.
 
 import assert from "node:assert/strict";
-import { checkAccessibility, controls, kvorum, unusedEndpoints, withPage } from "./browser.js";
+import { checkAccessibility, controls, kvorum, logIn, unusedEndpoints, withPage } from "./browser.js";
 
 await withPage(async (page) => {
   const { button, field, group, heading, link, section, text } = controls(page);
-  async function logIn(user, password = process.env.CONSOLE_PASSWORD) {
-    await field("User").fill(user);
-    await field("Password").fill(password);
-    await button("Log in").click();
-  }
 
   await page.goto("/");
-  await logIn("reader", "wrong password");
+  await logIn(page, "reader", "wrong password");
   await page.getByRole("alert").waitFor();
   await checkAccessibility(page);
-  await logIn("reader");
+  await logIn(page, "reader");
   await link("order/1").click();
   await group("Value").getByText("tea").waitFor();
   assert.deepEqual(await section("").allInnerTexts(), ["Data"]);
@@ -29,7 +24,7 @@ await withPage(async (page) => {
   await button("Log out").click();
   await heading("Log in").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length + localStorage.length), 0);
-  await logIn("writer");
+  await logIn(page, "writer");
   await heading("Nodes").waitFor();
   await section("Data").click();
   await button("New key").click();

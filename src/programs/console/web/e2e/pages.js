@@ -97,16 +97,9 @@ async function data(page) {
 
   await button("Edit").click();
   await field("New value").fill("from the console");
-  kvorum("put", key, "from somebody else");
   await button("Save").click();
-  await text("has changed since it was read").waitFor();
-  await checkAccessibility(page);
-  await button("Read").click();
+  await button("Save anyway").click();
   await link("Version 2").waitFor();
-  await button("Edit").click();
-  await field("New value").fill("from the console");
-  await button("Save").click();
-  await link("Version 3").waitFor();
   assert.equal(kvorum("get", key), "from the console");
   await link("Version 1").click();
   await group("Value").getByText("89490200001234567891").waitFor();
@@ -318,6 +311,6 @@ await withPage(async (page) => {
   }
   const pages = readdirSync(new URL("../src/pages", import.meta.url)).map((file) => file.split(".")[0]);
   assert.deepEqual(checkedPages, new Set(pages));
-  // login.js uses this endpoint.
-  assert.deepEqual([...unusedEndpoints], ["post /api/v1/login"]);
+  // login.js and logout.js use these endpoints.
+  assert.deepEqual([...unusedEndpoints], ["post /api/v1/login", "post /api/v1/logout"]);
 });

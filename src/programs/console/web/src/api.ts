@@ -1,14 +1,9 @@
 // A typed client for the HTTP API.
 
 import type { Endpoints, ErrorReply } from "./schema";
+import { currentToken, deleteToken } from "./token";
 
-// The token is not a cookie, so the browser never adds it to requests from other websites. Session storage belongs to
-// one tab, and is deleted when the tab is closed.
-const TOKEN = "kvorum.token";
 const TIMEOUT_MS = 45_000;
-
-/** The window receives this event when the user logs in or out, and when the token is no longer accepted. */
-export const SESSION_CHANGED = "kvorum-session";
 
 export class ApiError extends Error {
   constructor(
@@ -17,14 +12,6 @@ export class ApiError extends Error {
   ) {
     super(message);
   }
-}
-
-export const hasToken = () => sessionStorage.getItem(TOKEN) !== null;
-
-export function setToken(token: string | null) {
-  if (token === null) sessionStorage.removeItem(TOKEN);
-  else sessionStorage.setItem(TOKEN, token);
-  dispatchEvent(new Event(SESSION_CHANGED));
 }
 
 export type Parameters = Record<string, string | number | null | undefined>;
@@ -43,15 +30,17 @@ export async function call<Name extends keyof Endpoints>(
   name: Name,
   input: Input<Endpoints[Name]>,
   signal?: AbortSignal,
+  token = currentToken(),
 ): Promise<Output<Endpoints[Name]>> {
   const [method, path] = name.split(" ");
   const isRead = method === "GET";
-  const token = sessionStorage.getItem(TOKEN);
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
   const response = await fetch(`api/v1/${path}${isRead ? queryString(input as Parameters) : ""}`, {
     method,
     headers: { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) },
     body: isRead ? undefined : JSON.stringify(input),
+    // The token must be revoked even if the user closes the tab at once.
+    keepalive: name === "POST logout",
     signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
   }).catch(() => {
     const advice = isRead
@@ -60,7 +49,7 @@ export async function call<Name extends keyof Endpoints>(
     throw new ApiError(0, `The node that serves this console doesn't reply. ${advice}`);
   });
   if (response.ok) return response.status === 204 ? (null as never) : response.json();
-  if (response.status === 401 && token !== null && token === sessionStorage.getItem(TOKEN)) setToken(null);
+  if (response.status === 401 && token !== null && token === currentToken()) deleteToken();
   // A proxy may reply with something other than JSON.
   const reply: Partial<ErrorReply> = await response.json().catch(() => ({}));
   throw new ApiError(

@@ -1,7 +1,7 @@
 // The building blocks of all pages.
 
 import type { ComponentChildren, JSX } from "preact";
-import { useEffect, useId, useMemo, useRef } from "preact/hooks";
+import { useEffect, useId, useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { bytes, indentJson, sentence } from "./format";
 import { type Loaded, onFields } from "./hooks";
 import type { Payload } from "./schema";
@@ -43,6 +43,11 @@ export function Alert({ message }: { message?: string | null }) {
       {sentence(message)}
     </p>
   ) : null;
+}
+
+/** Reports that the target of a link, such as `Index by_mail`, doesn't exist. */
+export function Missing({ what }: { what: string }) {
+  return <Alert message={`${what} doesn't exist, or your roles don't allow you to see it`} />;
 }
 
 /** Reports the outcome of an action. Screen readers announce it. */
@@ -202,7 +207,8 @@ type FieldProps = { label: string; name: string; initial?: string; grow?: boolea
 
 export function Field({ label, initial = "", grow, ...input }: FieldProps & JSX.IntrinsicElements["input"]) {
   const element = useRef<HTMLInputElement>(null);
-  useEffect(() => void (element.current && (element.current.value = initial)), [initial]);
+  // A later effect could overwrite what the user has typed.
+  useLayoutEffect(() => void (element.current && (element.current.value = initial)), [initial]);
   return (
     <label class={grow ? "field grow" : "field"}>
       {label}

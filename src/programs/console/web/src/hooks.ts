@@ -38,7 +38,7 @@ export function useRoute(): Route {
   }, [hash]);
 }
 
-const messageOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
+export const messageOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
 
 /** Waits for `ms`, and then until the page is visible. A hidden page therefore sends no requests. */
 async function pause(ms: number, signal: AbortSignal) {

@@ -5,9 +5,11 @@ import "./style.css";
 
 import { type ComponentType, render } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { ApiError, SESSION_CHANGED, call, hasToken, setToken } from "./api";
-import { Alert, Field, Page, Show } from "./components";
-import { type Route, link, onFields, useAction, useData, useEvent, useRoute } from "./hooks";
+import { ApiError, call } from "./api";
+import { Page, Show } from "./components";
+import { unsavedDrafts, useUnsavedDrafts } from "./drafts";
+import { type Route, link, useData, useEvent, useRoute } from "./hooks";
+import { LoginPage, LogoutButton, RevocationFailure, useLogout } from "./login";
 import { ConsumersPage } from "./pages/consumers";
 import { DataPage } from "./pages/data";
 import { IndexesPage } from "./pages/indexes";
@@ -19,6 +21,7 @@ import { ShardsPage } from "./pages/shards";
 import { WorkflowPage } from "./pages/workflow";
 import { WorkflowsPage } from "./pages/workflows";
 import type { Session } from "./schema";
+import { SESSION_CHANGED, currentToken } from "./token";
 
 interface Section {
   title: string;
@@ -32,7 +35,9 @@ const SECTIONS: Section[] = [
   { title: "Shards", isVisible: (user) => user.can_read.cluster, pages: { shards: ShardsPage } },
   {
     title: "Data",
-    isVisible: (user) => user.readable_prefixes.length > 0,
+    // Users who have lost their grants can still copy their drafts.
+    isVisible: ({ user, readable_prefixes }) =>
+      readable_prefixes.length > 0 || unsavedDrafts().some((draft) => draft.user === user),
     pages: { data: DataPage, key: KeyPage },
   },
   { title: "Consumers", isVisible: (user) => user.can_read.consumers, pages: { consumers: ConsumersPage } },
@@ -75,27 +80,19 @@ function ThemeButton() {
   );
 }
 
-function LoginPage() {
-  const action = useAction();
-  const logIn = onFields(({ user = "", password = "" }) =>
-    action.run(async () => {
-      setToken((await call("POST login", { user, password })).token);
-      return "";
-    }),
-  );
-  return (
-    <div class="login">
-      <Page title="Log in">
-        <form class="card stack" onSubmit={logIn}>
-          <p class="muted">Use the name and password of a user of this cluster.</p>
-          <Field label="User" name="user" autocomplete="username" required />
-          <Field label="Password" name="password" type="password" autocomplete="current-password" required />
-          <Alert message={action.error} />
-          <button class="primary">Log in</button>
-        </form>
-      </Page>
-    </div>
-  );
+/** Links to the drafts that are not on this page. */
+function OtherDrafts({ session, route }: { session: Session; route: Route }) {
+  const shownKey = route.page === "key" ? route.query.key : undefined;
+  const drafts = useUnsavedDrafts().filter(({ user, key }) => user === session.user && key !== shownKey);
+  return drafts.map(({ key }) => (
+    <p key={key} class="notice warn">
+      You have unsaved text for{" "}
+      <a class="key" href={link("key", { key })}>
+        {key}
+      </a>
+      .
+    </p>
+  ));
 }
 
 /** Returns the current session, or `null` if the user must log in. */
@@ -110,6 +107,7 @@ function App() {
   const route = useRoute();
   const [logins, setLogins] = useState(0);
   useEvent(window, SESSION_CHANGED, () => setLogins((count) => count + 1));
+  const { revocation, revoke, logOut } = useLogout();
   const loaded = useData(loadSession, [logins]);
   const session = loaded.data;
   const sections = SECTIONS.filter((section) => session && section.isVisible(session));
@@ -130,6 +128,7 @@ function App() {
   }, [route.page]);
 
   const content = (session: Session | null) => {
+    if (revocation && !revocation.error) return <p class="empty">Logging out…</p>;
     if (!session) return <LoginPage />;
     if (Content) return <Content query={route.query} session={session} />;
     return (
@@ -156,11 +155,15 @@ function App() {
         </nav>
         <div class="buttons account">
           {session && <span class="muted">{session.user ?? "No TLS: full access"}</span>}
-          {hasToken() && <button onClick={() => setToken(null)}>Log out</button>}
+          {currentToken() !== null && <LogoutButton onLogOut={logOut} />}
           <ThemeButton />
         </div>
       </header>
       <main ref={main} tabIndex={-1}>
+        {revocation?.error && (
+          <RevocationFailure error={revocation.error} onRetry={() => revoke(revocation.token)} />
+        )}
+        {session && <OtherDrafts session={session} route={route} />}
         <Show loaded={loaded}>{content}</Show>
         {loaded.error && (
           <div>
@@ -172,4 +175,13 @@ function App() {
   );
 }
 
-render(<App />, document.getElementById("app")!);
+const root = document.getElementById("app")!;
+render(<App />, root);
+
+// A page in the back/forward cache contains no data. When it is restored, it checks the login and reads its data again.
+addEventListener("pagehide", () => render(null, root));
+addEventListener("pageshow", () => render(<App />, root));
+
+addEventListener("beforeunload", (event) => {
+  if (unsavedDrafts().length > 0) event.preventDefault();
+});

@@ -3,6 +3,7 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { Dialog, Field, type Tone } from "./components";
+import { unsentReasons } from "./drafts";
 import { capitalised, duration } from "./format";
 
 export interface Span {
@@ -62,17 +63,24 @@ interface ActionsProps<Action extends string> {
   warnings: Partial<Record<Action, string>>;
   /** The fields of an action's confirmation, if it needs others than a reason. */
   forms?: Partial<Record<Action, ComponentChildren>>;
-  onAction(action: Action, fields: Partial<Record<string, string>>): void;
+  user: string | null;
+  /** Calls `onDone` if the action has been carried out. */
+  onAction(action: Action, fields: Partial<Record<string, string>>, onDone: () => void): void;
 }
 
 export function Actions<Action extends string>(props: ActionsProps<Action>) {
-  const { noun, actions, warnings, forms, onAction } = props;
+  const { noun, actions, warnings, forms, user, onAction } = props;
+  const reasonId = (action: Action) => JSON.stringify([user, location.hash, action]);
+  const act = (action: Action, fields = {}) => {
+    const id = reasonId(action);
+    onAction(action, fields, () => unsentReasons.delete(id));
+  };
   const [pending, setPending] = useState<Action>();
   const button = (action: Action) => (
     <button
       key={action}
       class={action === "retry" ? "primary" : undefined}
-      onClick={() => (warnings[action] ? setPending(action) : onAction(action, {}))}
+      onClick={() => (warnings[action] ? setPending(action) : act(action))}
     >
       {capitalised(action)}
     </button>
@@ -87,11 +95,18 @@ export function Actions<Action extends string>(props: ActionsProps<Action>) {
           isDangerous
           onClose={(fields) => {
             setPending(undefined);
-            if (fields) onAction(pending, fields);
+            if (fields) act(pending, fields);
           }}
         >
           <p>{warnings[pending]}</p>
-          {forms?.[pending] ?? <Field label="Reason" name="reason" />}
+          {forms?.[pending] ?? (
+            <Field
+              label="Reason"
+              name="reason"
+              initial={unsentReasons.get(reasonId(pending))}
+              onInput={(event) => unsentReasons.set(reasonId(pending), event.currentTarget.value)}
+            />
+          )}
         </Dialog>
       )}
     </>

@@ -2,7 +2,7 @@
 
 import { call } from "../api";
 import { LagCharts } from "../chart";
-import { Badge, Card, type Column, Page, Show, Table } from "../components";
+import { Badge, Card, type Column, Missing, Page, Show, Table } from "../components";
 import { count, duration, time, timestampToUnixMs } from "../format";
 import { type Route, extendHistory, link, missingSeconds, useData } from "../hooks";
 import type { Consumer, LagPoint, Sink } from "../schema";
@@ -66,9 +66,10 @@ export function ConsumersPage({ query }: { query: Route["query"] }) {
   );
   const consumers = loaded.data?.items ?? [];
   const sinks = consumers.flatMap(({ name, sink }) => (sink ? [{ name, ...sink }] : []));
-  const selected = consumers.find(({ name }) => name === query.name) ?? consumers[0];
+  const selected = query.name ? consumers.find(({ name }) => name === query.name) : consumers[0];
   return (
     <Page title="Consumers">
+      {loaded.data && query.name && !selected && <Missing what={`Consumer ${query.name}`} />}
       <Card title="Named consumers">
         <Show loaded={loaded}>
           {({ items }) => (

@@ -2,7 +2,19 @@
 
 import { call } from "../api";
 import { LagCharts } from "../chart";
-import { Alert, Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
+import {
+  Alert,
+  Badge,
+  Card,
+  Choice,
+  type Column,
+  Field,
+  Missing,
+  Page,
+  Pager,
+  Show,
+  Table,
+} from "../components";
 import { count, plural, preciseTime, timestampToUnixMs } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Index, QueryResult } from "../schema";
@@ -173,9 +185,12 @@ export function IndexesPage({ query }: { query: Route["query"] }) {
     async (seconds, signal) => (await call("GET indexes", { seconds }, signal)).indexes,
   );
   const indexes = loaded.data?.items ?? [];
-  const selected = indexes.find(({ name }) => name === query.index) ?? indexes[0];
+  // A query runs only on the index that its link names.
+  const selectedName = query.index ?? (query.run ? undefined : indexes[0]?.name);
+  const selected = indexes.find(({ name }) => name === selectedName);
   return (
     <Page title="Indexes">
+      {loaded.data && query.index && !selected && <Missing what={`Index ${query.index}`} />}
       {indexes.map(({ name, version, error }) => (
         <Alert message={error && `Index ${name}, version ${version}: ${error}`} />
       ))}

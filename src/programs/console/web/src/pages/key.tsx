@@ -1,11 +1,13 @@
 // One key: its value, its versions, and an editor.
 
-import { useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { call } from "../api";
 import { Card, type Column, Dialog, Facts, Outcome, Page, Preview, Show, Table, Value } from "../components";
+import { deleteDraft, findDraft, putDraft, useDraft } from "../drafts";
+import { Editor, editingObstacle, isJson } from "../editor";
 import { bytes, preciseTime, timestampToUnixMs } from "../format";
 import { type Route, link, navigate, onFields, useAction, useData } from "../hooks";
-import type { KeyDetails, KeyVersion } from "../schema";
+import type { KeyDetails, KeyVersion, Session } from "../schema";
 import { Breadcrumbs, TimeField, readTimestamp } from "./data";
 
 const committed = (ts: number) => preciseTime(timestampToUnixMs(ts));
@@ -32,37 +34,6 @@ function Versions({ details: { key, versions } }: { details: KeyDetails }) {
   );
 }
 
-function Editor({
-  initial,
-  onSave,
-  onClose,
-}: {
-  initial: string;
-  onSave(value: string): void;
-  onClose(): void;
-}) {
-  const [text, setText] = useState(initial);
-  return (
-    <form class="stack" onSubmit={onFields(() => onSave(text))}>
-      <label class="field">
-        New value
-        <textarea
-          rows={10}
-          spellcheck={false}
-          value={text}
-          onInput={(event) => setText(event.currentTarget.value)}
-        />
-      </label>
-      <div class="buttons">
-        <button class="primary">Save</button>
-        <button type="button" onClick={onClose}>
-          Discard
-        </button>
-      </div>
-    </form>
-  );
-}
-
 function Record({ record }: { record: KeyVersion | null }) {
   if (!record) return <p class="empty">The key doesn't exist at this time.</p>;
   const facts = {
@@ -82,34 +53,59 @@ function Record({ record }: { record: KeyVersion | null }) {
   );
 }
 
-/** The editor can't preserve binary data, carriage returns, leases or expiries. */
-const isEditable = (record: KeyVersion | null) =>
-  !record ||
-  (record.value.encoding === "text" &&
-    !record.value.data.includes("\r") &&
-    !record.has_lease &&
-    !record.expires_unix_ms);
+type KeyProps = { query: Route["query"]; session: Session };
 
-function KeyView({ query: { key = "", at, edit } }: { query: Route["query"] }) {
+function KeyView({ query: { key = "", at, edit }, session: { user } }: KeyProps) {
   const loaded = useData(
     async (signal) => call("GET key", { key, at_ts: readTimestamp(at) }, signal),
     [key, at],
   );
-  const [mode, setMode] = useState<"edit" | "delete" | undefined>(edit ? "edit" : undefined);
   const action = useAction();
+  const id = { user, key };
+  const draft = useDraft(id);
+  // The version that was shown when the user chose to delete the key.
+  const [deleting, setDeleting] = useState<KeyVersion>();
+  const latest = at ? undefined : loaded.data;
   const record = loaded.data?.record ?? null;
-  const canWrite = loaded.data?.can_write && !at;
-  const canEdit = canWrite && isEditable(record);
-  const write = (value: string | null) =>
+  const obstacle = editingObstacle(record);
+  const canEdit = latest?.can_write && !obstacle && !draft;
+
+  // The text and its timestamp are copied together, and later replies change neither.
+  const openEditor = () =>
+    putDraft({
+      ...id,
+      text: record?.value.data ?? "",
+      baseTs: record?.commit_ts ?? 0,
+      wasJson: isJson(record),
+      isChanged: false,
+    });
+  const shouldOpen = useRef(edit !== undefined);
+  useEffect(() => {
+    if (!latest) return;
+    if (shouldOpen.current && canEdit) openEditor();
+    shouldOpen.current = false;
+  }, [latest]);
+  useEffect(() => () => void (findDraft(id)?.isChanged || deleteDraft(id)), []);
+
+  // After a failure, too, the key is read again, so that the user sees what has changed.
+  const write = (value: string | null, expected_commit_ts: number) =>
+    call("POST key", { key, value, expected_commit_ts }).finally(loaded.reload);
+  const save = (text: string, expectedTs: number) =>
     action.run(async () => {
-      await call("POST key", { key, value, expected_commit_ts: record?.commit_ts ?? 0 });
-      setMode(undefined);
-      loaded.reload();
-      return value === null ? "The key was deleted." : "The value was saved.";
+      const { commit_ts } = await write(text, expectedTs);
+      // The user may have typed more while the request was on its way.
+      const current = findDraft(id);
+      if (current?.text === text) deleteDraft(id);
+      else if (current && current.baseTs === draft?.baseTs) putDraft({ ...current, baseTs: commit_ts });
+      return "The value was saved.";
+    });
+  const remove = ({ commit_ts }: KeyVersion) =>
+    action.run(async () => {
+      await write(null, commit_ts);
+      return "The key was deleted.";
     });
   const read = onFields((fields) => {
     navigate("key", { key, ...fields });
-    setMode(undefined);
     loaded.reload();
   });
   const actions = (
@@ -119,8 +115,8 @@ function KeyView({ query: { key = "", at, edit } }: { query: Route["query"] }) {
           Show the current version
         </a>
       )}
-      {canEdit && <button onClick={() => setMode("edit")}>{record ? "Edit" : "Create"}</button>}
-      {canWrite && record && <button onClick={() => setMode("delete")}>Delete</button>}
+      {canEdit && <button onClick={openEditor}>{record ? "Edit" : "Create"}</button>}
+      {latest?.can_write && record && <button onClick={() => setDeleting(record)}>Delete</button>}
     </>
   );
   return (
@@ -131,32 +127,30 @@ function KeyView({ query: { key = "", at, edit } }: { query: Route["query"] }) {
         <TimeField initial={at} />
         <button>Read</button>
       </form>
+      {draft && <Editor draft={draft} latest={latest} onSave={save} />}
       <Show loaded={loaded}>
         {(details) => (
           <>
-            <Card title="Value" aside={!details.can_write && "Read-only"}>
-              {mode === "edit" && canEdit ? (
-                <Editor
-                  initial={record?.value.data ?? ""}
-                  onSave={write}
-                  onClose={() => setMode(undefined)}
-                />
-              ) : (
+            {(!draft || at) && (
+              <Card
+                title="Value"
+                aside={details.can_write ? obstacle && `Not editable: it has ${obstacle}` : "Read-only"}
+              >
                 <Record record={record} />
-              )}
-            </Card>
+              </Card>
+            )}
             <Versions details={details} />
           </>
         )}
       </Show>
-      {mode === "delete" && (
+      {deleting && (
         <Dialog
           title="Delete this key?"
           submit="Delete key"
           isDangerous
           onClose={(isConfirmed) => {
-            setMode(undefined);
-            if (isConfirmed) void write(null);
+            setDeleting(undefined);
+            if (isConfirmed) void remove(deleting);
           }}
         >
           <p>
@@ -168,4 +162,4 @@ function KeyView({ query: { key = "", at, edit } }: { query: Route["query"] }) {
   );
 }
 
-export const KeyPage = ({ query }: { query: Route["query"] }) => <KeyView key={query.key} query={query} />;
+export const KeyPage = (props: KeyProps) => <KeyView key={props.query.key} {...props} />;

@@ -16,7 +16,7 @@ import {
 } from "../components";
 import { duration, plural, preciseTime, sentence } from "../format";
 import { type Route, link, useAction, useData } from "../hooks";
-import type { SagaAction, SagaDetails, SagaEvent, SagaResolution, SagaStep } from "../schema";
+import type { SagaAction, SagaDetails, SagaEvent, SagaResolution, SagaStep, Session } from "../schema";
 import { Actions, type Span, Timeline, type TimelineRow } from "../timeline";
 
 const POLL_MS = 2000;
@@ -196,19 +196,21 @@ function ResolutionChoices({ resolutions }: { resolutions: SagaResolution[] }) {
   );
 }
 
-function SagaView({ id }: { id: string }) {
+function SagaView({ id, user }: { id: string; user: Session["user"] }) {
   const loaded = useData<SagaDetails>((signal, previous) => loadSaga(id, signal, previous), [id], POLL_MS);
   const outcome = useAction();
-  const act = (action: SagaAction, fields: Partial<Record<string, string>>) =>
+  const act = (action: SagaAction, fields: Partial<Record<string, string>>, onDone: () => void) =>
     outcome.run(async () => {
       const { step, is_done }: Partial<SagaResolution> = JSON.parse(fields.resolution ?? "{}");
       const { changed } = await call("POST saga", { id, action, reason: fields.reason, step, is_done });
+      onDone();
       loaded.reload();
       return changed ? CONFIRMATIONS[action] : "Nothing has changed: the saga was already in this state.";
     });
   const actions = (
     <Actions
       noun="saga"
+      user={user}
       actions={loaded.data?.actions ?? []}
       warnings={WARNINGS}
       forms={{ resolve: <ResolutionChoices resolutions={loaded.data?.resolutions ?? []} /> }}
@@ -223,4 +225,6 @@ function SagaView({ id }: { id: string }) {
   );
 }
 
-export const SagaPage = ({ query: { id = "" } }: { query: Route["query"] }) => <SagaView key={id} id={id} />;
+export const SagaPage = ({ query: { id = "" }, session }: { query: Route["query"]; session: Session }) => (
+  <SagaView key={id} id={id} user={session.user} />
+);

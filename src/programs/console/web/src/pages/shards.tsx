@@ -59,7 +59,7 @@ function Keyspace({ data: { shards, nodes } }: { data: Shards }) {
   const shard = hovered === undefined ? undefined : shards[hovered];
   const select = (event: Event) => {
     const selected = shards[positionAt(event)];
-    if (selected) navigate("shards", { search: selected.id });
+    if (selected) navigate("shards", { id: selected.id });
   };
   const leaders = nodes.map((node) => ({
     node,
@@ -138,10 +138,11 @@ const ORDERS: { value: string; label: string; rank: (shard: Shard) => number }[]
 ];
 
 function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] }) {
-  const { search = "", order = "" } = query;
+  const { id, search = id ?? "", order = "" } = query;
   const { rank } = ORDERS.find(({ value }) => value === order) ?? ORDERS[0]!;
   const byId = shards.filter((shard) => `${shard.id}` === search);
-  const found = byId.length > 0 ? byId : shards.filter((shard) => startOf(shard).includes(search));
+  // The link to a shard has `id`, which never matches a start key.
+  const found = id || byId.length > 0 ? byId : shards.filter((shard) => startOf(shard).includes(search));
   const skip = Number(query.skip) || 0;
   const rows = found.sort((a, b) => rank(b) - rank(a)).slice(skip, skip + PAGE_SHARDS);
   return (
@@ -156,7 +157,12 @@ function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] 
         />
         <button>Search</button>
       </form>
-      <Table label="Shards" columns={SHARD_COLUMNS} rows={rows} empty="No shard matches the search." />
+      <Table
+        label="Shards"
+        columns={SHARD_COLUMNS}
+        rows={rows}
+        empty={id ? `Shard ${id} doesn't exist. It may have been merged.` : "No shard matches the search."}
+      />
       <Pager
         first={skip > 0 && link("shards", { search, order })}
         next={
@@ -171,7 +177,7 @@ const EVENT_COLUMNS: Column<Shards["events"][number]>[] = [
   { title: "Time", cell: (event) => time(event.unix_ms) },
   {
     title: "Shard",
-    cell: (event) => <a href={link("shards", { search: event.shard })}>Shard {event.shard}</a>,
+    cell: (event) => <a href={link("shards", { id: event.shard })}>Shard {event.shard}</a>,
   },
   { title: "Action", cell: (event) => event.action },
   { title: "Reason", kind: "wide", cell: (event) => event.reason },

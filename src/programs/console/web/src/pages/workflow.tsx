@@ -4,7 +4,7 @@ import { call } from "../api";
 import { Badge, Card, type Column, Facts, Outcome, Page, Show, Table, Value, toneOf } from "../components";
 import { count, plural, preciseTime, sentence } from "../format";
 import { type Route, link, useAction, useData } from "../hooks";
-import type { Payload, WorkflowAction, WorkflowDetails, WorkflowEvent } from "../schema";
+import type { Payload, Session, WorkflowAction, WorkflowDetails, WorkflowEvent } from "../schema";
 import { Actions, Timeline, type TimelineRow } from "../timeline";
 
 const POLL_MS = 3000;
@@ -176,21 +176,28 @@ function Details({ namespace, details }: { namespace: string; details: WorkflowD
   );
 }
 
-function WorkflowView(target: Target) {
+function WorkflowView({ user, ...target }: Target & { user: Session["user"] }) {
   const loaded = useData<WorkflowDetails>(
     (signal, previous) => loadWorkflow(target, signal, previous),
     [],
     POLL_MS,
   );
   const outcome = useAction();
-  const act = (action: WorkflowAction, { reason }: { reason?: string }) =>
+  const act = (action: WorkflowAction, { reason }: { reason?: string }, onDone: () => void) =>
     outcome.run(async () => {
       await call("POST workflow", { ...target, run: loaded.data?.workflow.run, action, reason });
+      onDone();
       loaded.reload();
       return action === "cancel" ? "The cancellation was requested." : "The workflow was terminated.";
     });
   const actions = (
-    <Actions noun="workflow" actions={loaded.data?.actions ?? []} warnings={WARNINGS} onAction={act} />
+    <Actions
+      noun="workflow"
+      user={user}
+      actions={loaded.data?.actions ?? []}
+      warnings={WARNINGS}
+      onAction={act}
+    />
   );
   return (
     <Page title={`Workflow ${target.id}`} actions={actions}>
@@ -200,6 +207,20 @@ function WorkflowView(target: Target) {
   );
 }
 
-export function WorkflowPage({ query: { namespace = "default", id = "", run } }: { query: Route["query"] }) {
-  return <WorkflowView key={JSON.stringify([namespace, id, run])} namespace={namespace} id={id} run={run} />;
+export function WorkflowPage({
+  query: { namespace = "default", id = "", run },
+  session,
+}: {
+  query: Route["query"];
+  session: Session;
+}) {
+  return (
+    <WorkflowView
+      key={JSON.stringify([namespace, id, run])}
+      namespace={namespace}
+      id={id}
+      run={run}
+      user={session.user}
+    />
+  );
 }
