@@ -9,6 +9,7 @@ mod console;
 mod crash;
 mod destructive_commands;
 mod documents;
+mod escaping;
 mod etcd;
 mod examples;
 mod expiry;

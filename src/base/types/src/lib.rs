@@ -15,6 +15,7 @@ pub mod codec;
 )]
 mod command;
 mod constraint;
+mod controls;
 pub mod counter;
 mod descriptor;
 mod error;
@@ -48,6 +49,7 @@ pub use budget::{BudgetExceeded, BudgetKind};
 pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{BatchResult, BatchStep, Operation, Outcome};
 pub use constraint::{ConstraintStage, RangeAccess, RestoreStage, WriteConstraint};
+pub use controls::escape_controls;
 pub use descriptor::{NodeRecord, ShardDescriptor};
 pub use error::{
     Conflict, ConflictReason, DuplicateValue, Error, ErrorCause, ErrorKind, LeaderHint, Moved,

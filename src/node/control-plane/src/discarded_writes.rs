@@ -99,7 +99,8 @@ pub fn problem(data_dir: &Path) -> Result<Option<Problem>> {
 fn save(directory: &Path, entries: &DiscardedEntries) -> io::Result<()> {
     let writes = entries.writes.iter().filter(|write| is_data(&write.key));
     let lines: String = writes
-        .map(|write| format!("{}\n", to_json(write)))
+        .map(|write| to_json(write).to_string())
+        .map(|json| format!("{}\n", kvorum_types::escape_controls(&json)))
         .collect();
     if lines.is_empty() {
         return Ok(());

@@ -389,21 +389,20 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result
     let p95 = quantile(0.95);
     let p99 = quantile(0.99);
     let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
-    let mut text = table
-        .add_row(cells![
-            ops,
-            format!("{ops_per_s:.0}"),
-            p50,
-            p95,
-            p99,
-            errors
-        ])
-        .to_string();
+    table.add_row(cells![
+        ops,
+        format!("{ops_per_s:.0}"),
+        p50,
+        p95,
+        p99,
+        errors
+    ]);
+    let mut text = output::Text::from(table);
     if !served_by.is_empty() {
         let reads = served_by
             .iter()
             .map(|(node, reads)| format!("node {node}: {reads}"));
-        text += &format!("\nreads served by {}", reads.format(", "));
+        text.push(format!("reads served by {}", reads.format(", ")));
     }
     let json = json!({
         "ops": ops, "ops_per_s": ops_per_s, "p50_us": p50, "p95_us": p95, "p99_us": p99, "errors": errors,

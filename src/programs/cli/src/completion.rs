@@ -5,6 +5,7 @@ use std::io::Write;
 use clap_complete::Shell;
 
 use crate::exit::{CliError, Exit};
+use crate::output::ExactOutput;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,6 +23,8 @@ pub struct Args {
 pub fn run(command: &mut clap::Command, args: &Args) -> Result<Exit, CliError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, command, "kvorum", &mut script);
-    std::io::stdout().write_all(&script)?;
+    let mut out = ExactOutput::new()?;
+    out.write_all(&script)?;
+    out.flush()?;
     Ok(Exit::Success)
 }

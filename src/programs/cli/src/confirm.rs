@@ -1,17 +1,18 @@
 //! Confirmations of commands that lose data.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use crate::exit::{CliError, file_error};
+use crate::output;
 use kvorum_types::Error;
 
 /// Returns whether the user answers `question` with yes. Without a terminal, fails with the message `refusal`.
 pub fn ask(question: &str, refusal: &str) -> Result<bool, CliError> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if !io::stdin().is_terminal() || !output::stderr_is_terminal() {
         return Err(Error::invalid(refusal).into());
     }
-    write!(io::stderr(), "{question} [y/N] ")?;
+    output::prompt(&format!("{question} [y/N] "))?;
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)

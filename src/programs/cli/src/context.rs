@@ -1,6 +1,5 @@
 //! The global flags, and clients configured by them.
 
-use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,7 +13,7 @@ use kvorum_types::limits::MAX_DEADLINE_MS;
 use kvorum_types::{ClusterId, Error, Result};
 
 use crate::logging::LogFormat;
-use crate::output::{OutputFormat, print_line};
+use crate::output::{OutputFormat, Text, print_line};
 
 /// The flags that every command accepts.
 #[derive(clap::Args, Clone, derive_more::Debug)]
@@ -140,20 +139,20 @@ impl CliContext {
     }
 
     /// Returns `text` or `json`, depending on `--output`.
-    pub fn format(&self, text: impl Display, json: Value) -> String {
+    pub fn format(&self, text: impl Into<Text>, json: Value) -> Text {
         match self.output {
-            OutputFormat::Text => text.to_string(),
-            OutputFormat::Json => json.to_string(),
+            OutputFormat::Text => text.into(),
+            OutputFormat::Json => json.into(),
         }
     }
 
     /// Prints `text` or `json` with [`print_line`].
-    pub fn print(&self, text: impl Display, json: Value) -> Result<(), CliError> {
+    pub fn print(&self, text: impl Into<Text>, json: Value) -> Result<(), CliError> {
         Ok(print_line(self.format(text, json))?)
     }
 
     /// Prints the result of a successful command.
-    pub fn finish(&self, text: impl Display, json: Value) -> Result<Exit, CliError> {
+    pub fn finish(&self, text: impl Into<Text>, json: Value) -> Result<Exit, CliError> {
         self.answer(true, text, json)
     }
 
@@ -161,7 +160,7 @@ impl CliContext {
     pub fn answer(
         &self,
         is_positive: bool,
-        text: impl Display,
+        text: impl Into<Text>,
         json: Value,
     ) -> Result<Exit, CliError> {
         self.print(text, json)?;
@@ -232,6 +231,7 @@ pub fn password_of(user: &str) -> Result<String> {
     if let Some(password) = variable("KVORUM_PASSWORD") {
         return Ok(password);
     }
+    let user = kvorum_types::escape_controls(user);
     rpassword::prompt_password(format!("Password of {user}: ")).map_err(|error| {
         Error::invalid(format!(
             "can't read the password from the terminal ({error}): set KVORUM_PASSWORD"

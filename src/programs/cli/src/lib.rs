@@ -1,8 +1,6 @@
 //! The `kvorum` command. Each subcommand has its own module; `context`, `input`, `output` and `exit` are
 //! shared.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)] // The simulation doesn't run this crate.
-
 mod access;
 mod admin;
 mod backup;
@@ -49,9 +47,9 @@ use tracing::{Instrument, Span};
 use context::CliContext;
 use exit::{CliError, Exit};
 use kvorum_protocol::trace::TRACE_TARGET;
-use kvorum_types::Error;
+use kvorum_types::{Error, escape_controls};
 use logging::traces::TraceExporter;
-use output::OutputFormat;
+use output::{OutputFormat, Text};
 
 /// How long to wait for a stopped node to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,6 +177,7 @@ enum Command {
 
 /// Runs the command in the process's arguments, and returns its exit code.
 pub fn main(build: BuildInfo) -> ExitCode {
+    logging::escaping::escape_panics();
     let matches = help::lay_out(Cli::command())
         .version(&*build.describe().leak())
         .try_get_matches();
@@ -305,10 +304,21 @@ fn usage_error(error: &clap::Error) -> ExitCode {
         return CliError::from(Error::invalid(one_line(&error.render().to_string(), tip)))
             .report(OutputFormat::Json);
     }
+    let has_controls = arguments.iter().any(|argument| {
+        let argument = argument.to_string_lossy();
+        escape_controls(&argument) != argument
+    });
+    if has_controls && !is_help {
+        // clap would quote the argument without escaping it.
+        let text = error.render().to_string();
+        let message = text.split("\n\n").next().unwrap_or_default();
+        return CliError::from(Error::invalid(message.trim_start_matches("error: ")))
+            .report(OutputFormat::Text);
+    }
     // If printing fails, there is nowhere to report it.
     let _ = error.print();
     if let Some(tip) = tip {
-        output::note(format!("\n  tip: {tip}"));
+        output::note(Text::from("").and(format!("  tip: {tip}")));
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }

@@ -2,6 +2,8 @@
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
+use crate::output::Text;
+
 /// Returns a progress bar up to `total`, or a counter if the total is unknown. Hidden unless standard error
 /// is a terminal.
 pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
@@ -23,18 +25,23 @@ pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
 /// Returns a spinner with a message, for work of unknown size. Hidden unless standard error is a terminal, and
 /// cleared when it is dropped.
 pub fn spinner(message: String) -> ProgressBar {
-    ProgressBar::new_spinner()
-        .with_message(message)
-        .with_finish(ProgressFinish::AndClear)
+    let spinner = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    set_message(&spinner, message);
+    spinner
+}
+
+#[allow(clippy::disallowed_methods, reason = "the message is escaped")]
+pub fn set_message(bar: &ProgressBar, message: impl Into<Text>) {
+    bar.set_message(message.into().lines().join("\n"));
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unit {
-    /// Bytes. The bar also shows the text that [`ProgressBar::set_message`] sets.
+    /// Bytes. The bar also shows the text that [`set_message`] sets.
     Bytes,
     Keys,
-    /// Shards. The bar also shows the text that [`ProgressBar::set_message`] sets.
+    /// Shards. The bar also shows the text that [`set_message`] sets.
     Shards,
-    /// The things that the text of [`ProgressBar::set_message`] names.
+    /// The things that the text of [`set_message`] names.
     Items,
 }

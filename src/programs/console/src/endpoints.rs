@@ -23,8 +23,13 @@ pub struct ApiEndpoint {
 }
 
 fn to_json(reply: impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(&reply)
-        .map_err(|error| Error::corrupt(format!("can't encode the reply: {error}")))
+    let json = serde_json::to_string(&reply)
+        .map_err(|error| Error::corrupt(format!("can't encode the reply: {error}")))?;
+    // Scripts often print replies to a terminal.
+    Ok(match kvorum_types::escape_controls(&json) {
+        std::borrow::Cow::Owned(escaped) => escaped.into(),
+        std::borrow::Cow::Borrowed(_) => json.into(),
+    })
 }
 
 macro_rules! endpoints {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Body, HttpBody};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -168,9 +167,7 @@ fn status_of(kind: ErrorKind) -> StatusCode {
 }
 
 fn error_response(status: StatusCode, error: &Error) -> Response {
-    (
-        status,
-        Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })),
-    )
-        .into_response()
+    let json = json!({ "error": { "kind": error.kind.name(), "message": error.message } });
+    let body = kvorum_types::escape_controls(&json.to_string()).into_owned();
+    (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -22,7 +22,8 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
                 return Err(Error::invalid(message));
             }
             Err(Error::invalid(format!(
-                "invalid definition: {error}; see docs/guides/sagas.md for the format"
+                "invalid definition: {}; see docs/guides/sagas.md for the format",
+                error.without_snippet()
             )))
         }
     }

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::sync::Once;
 
+use kvorum_types::escape_controls;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 
@@ -20,7 +21,7 @@ impl Write for WarningWriter {
         if warnings.len() == MAX_WARNINGS {
             warnings.remove(0);
         }
-        warnings.push(String::from_utf8_lossy(line).trim().to_owned());
+        warnings.push(escape_controls(String::from_utf8_lossy(line).trim()).into_owned());
         Ok(line.len())
     }
 

@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use self::budget::{AuditBudgets, ByteRate};
 use self::files::{AuditFile, WriteFailurePolicy};
 use crate::caller::{Caller, machine_of};
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, Result, escape_controls};
 
 /// Longer texts are truncated, because callers control their length.
 const MAX_TEXT_BYTES: usize = 512;
@@ -79,7 +79,7 @@ impl BudgetedFile {
                 return None;
             }
             let entry = json!({ "time": now(), "action": "audit.omitted", "omitted": omitted });
-            Some(format!("{entry}\n"))
+            Some(to_line(&entry))
         };
         Ok(Self {
             file: AuditFile::open(path, on_failure, summary)?,
@@ -233,7 +233,11 @@ fn finish_line(mut entry: Value, error: Option<&Error>) -> String {
     if let Some(error) = error {
         entry["reason"] = truncated(&error.message).into();
     }
-    format!("{entry}\n")
+    to_line(&entry)
+}
+
+fn to_line(entry: &Value) -> String {
+    format!("{}\n", escape_controls(&entry.to_string()))
 }
 
 fn truncated(text: &str) -> &str {

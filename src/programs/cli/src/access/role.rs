@@ -200,11 +200,9 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
         if role.grants.is_empty() {
             table.add_row([role.name.as_str(), "-"]);
         }
-        table.add_rows(
-            role.grants
-                .iter()
-                .map(|grant| [role.name.clone(), grant_text(context, grant)]),
-        );
+        for grant in &role.grants {
+            table.add_row([&role.name, &grant_text(context, grant)]);
+        }
         objects.push(
             json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }),
         );

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
+use crate::output::Text;
 use crate::{admin, output};
 use kvorum_access::KeyFingerprint;
 use kvorum_protocol::v1;
@@ -298,11 +299,11 @@ async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
     })
     .await?;
     let text = if caller.user.is_empty() {
-        "the cluster doesn't use TLS: everyone may do everything".into()
+        Text::from("the cluster doesn't use TLS: everyone may do everything")
     } else {
-        let mut text = caller.user.clone();
+        let mut text = Text::from(&caller.user);
         for grant in &caller.grants {
-            text += &format!("\n  {}", super::grant_text(context, grant));
+            text.push(format!("  {}", super::grant_text(context, grant)));
         }
         text
     };

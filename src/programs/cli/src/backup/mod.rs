@@ -17,6 +17,7 @@ use crate::backup::show::progress_bars;
 use crate::cluster::recover;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
+use crate::output::Text;
 use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions,
 };
@@ -308,21 +309,25 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
     let problems = kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
 
     let text = if problems.is_empty() {
-        format!(
+        Text::from(format!(
             "all backups are complete and intact ({} checked)",
             entries.len()
-        )
+        ))
     } else {
         problems
             .iter()
             .map(|problem| format!("{}: {}", problem.backup, problem.error))
-            .join("\n")
+            .collect()
     };
     let objects = problems
         .iter()
         .map(|one| json!({ "backup": one.backup, "error": one.error.message }));
     let json = json!({ "backups": entries.len(), "problems": objects.collect_vec(), "gaps": show::gap_objects(&entries) });
-    context.answer(problems.is_empty(), text + &show::gap_lines(&entries), json)
+    context.answer(
+        problems.is_empty(),
+        text.and(show::gap_lines(&entries)),
+        json,
+    )
 }
 
 fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {

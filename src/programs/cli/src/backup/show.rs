@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, cells, or_dash};
+use crate::output::{self, Text, cells, or_dash};
 use crate::progress::{self, Unit};
 use kvorum_backup_tool::{
     BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport, RestoreReport,
@@ -29,9 +29,8 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
         // Start a new bar for a new phase, or if the work has started again.
         current.take_if(|bar| bar.message() != phase || bar.position() > done_bytes);
         let bar = current.get_or_insert_with(|| {
-            let bar = progress::bar(total_bytes, Unit::Bytes)
-                .with_message(phase)
-                .with_position(done_bytes);
+            let bar = progress::bar(total_bytes, Unit::Bytes).with_position(done_bytes);
+            progress::set_message(&bar, phase);
             // The work before an interruption must not count for the rate.
             bar.tick();
             bar.reset_eta();
@@ -57,9 +56,9 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
     }
 }
 
-/// Returns a line for each time that can't be restored. Each begins with a line break.
-pub fn gap_lines(entries: &[BackupEntry]) -> String {
-    let mut lines = String::new();
+/// Returns a line for each time that can't be restored.
+pub fn gap_lines(entries: &[BackupEntry]) -> Text {
+    let mut lines = Text::default();
     for gap in kvorum_backup_tool::gaps(entries) {
         let (after, before) = (time(gap.after), time(gap.before));
         let period = if after == before {
@@ -70,7 +69,7 @@ pub fn gap_lines(entries: &[BackupEntry]) -> String {
         } else {
             format!("the time between {after} and {before}")
         };
-        lines += &format!("\ngap: {period} can't be restored");
+        lines.push(format!("gap: {period} can't be restored"));
     }
     lines
 }
@@ -150,31 +149,31 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
         }));
     }
     context.print(
-        table.trim_fmt() + &gap_lines(entries),
+        table.trim_fmt().and(gap_lines(entries)),
         json!({ "backups": objects, "gaps": gap_objects(entries) }),
     )
 }
 
 pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {
-    let mut text = format!(
+    let mut text = Text::from(format!(
         "restored the state at {} (timestamp {})",
         time(report.at),
         report.at
-    );
+    ));
     if !report.indexes.is_empty() {
-        text += &format!(
-            "\nthese indexes are being built: {}",
+        text.push(format!(
+            "these indexes are being built: {}",
             report.indexes.join(", ")
-        );
+        ));
     }
     if report.may_lack_keys {
-        text += "\nkeys are missing if an import or the restore of a prefix was unfinished at that time: repeat it";
+        text.push("keys are missing if an import or the restore of a prefix was unfinished at that time: repeat it");
     }
     if report.has_inferred_definitions {
-        text += "\nbackups of version 1 lack the definitions that were both created and deleted between two backups";
+        text.push("backups of version 1 lack the definitions that were both created and deleted between two backups");
     }
     for warning in &report.index_warnings {
-        text += &format!("\n{warning}");
+        text.push(warning);
     }
 
     let RestoreReport {
@@ -183,20 +182,21 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         ..
     } = report;
     if !collisions.kept_users.is_empty() {
-        text += &format!(
-            "\nthese users were not restored, because the cluster already has them or has dropped them: {}",
+        text.push(format!(
+            "these users were not restored, because the cluster already has them or has dropped them: {}",
             collisions.kept_users.join(", ")
-        );
+        ));
     }
     for (old, new) in &collisions.renamed_roles {
-        text += &format!(
-            "\nthe role {old} was restored as {new}, because it already existed with other grants"
-        );
+        text.push(format!(
+            "the role {old} was restored as {new}, because it already existed with other grants"
+        ));
     }
     if *advanced_ms > 0 {
         let time = output::duration(*advanced_ms);
-        text +=
-            &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
+        text.push(format!(
+            "the cluster's time was behind the backups, and was moved ahead by {time}"
+        ));
     }
 
     let object =
@@ -220,5 +220,5 @@ pub fn pruned(context: &CliContext, report: &PruneReport, dry_run: bool) -> Resu
         lines.push("all backups are still needed".to_owned());
     }
     let json = json!({ "deleted": report.deleted, "unreadable": unreadable, "dry_run": dry_run });
-    context.answer(unreadable.is_empty(), lines.join("\n"), json)
+    context.answer(unreadable.is_empty(), Text::from_iter(lines), json)
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, cells, or_dash};
+use crate::output::{self, Text, cells, or_dash};
 use crate::progress::{self, Unit};
 use kvorum_protocol::v1::{CompactReply, CompactRequest, GetMapReply, Node};
 use kvorum_types::{Error, Result};
@@ -76,7 +76,7 @@ async fn compact_node(
         .filter(|shard| shard.replicas.contains(&node.id))
         .collect();
     let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
-    bar.set_message(title);
+    progress::set_message(&bar, title);
     // This fails quickly if the node hangs, or if another node has its address.
     let status = admin::checked_status(context, map, node).await?;
     let timeout = MIN_STEP_TIMEOUT
@@ -117,6 +117,7 @@ fn report(context: &CliContext, results: &[(u64, Result<CompactReply>)]) -> Resu
             error.as_deref().unwrap_or("ok")
         ]);
     }
-    let text = format!("{table}\n\nDeleted data keeps its space until its retention has passed.");
+    let mut text = Text::from(table);
+    text.paragraph("Deleted data keeps its space until its retention has passed.");
     context.print(text, json!({ "nodes": nodes }))
 }

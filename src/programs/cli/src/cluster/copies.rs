@@ -1,9 +1,8 @@
 //! Shows the progress of the replicas that are being copied.
 
-use itertools::Itertools;
 use serde_json::{Value, json};
 
-use crate::output;
+use crate::output::{self, Text};
 use kvorum_protocol::v1::{GetPlacementReply, ShardCopy};
 
 pub fn of_shard(placement: &GetPlacementReply, shard: u64) -> Vec<&ShardCopy> {
@@ -29,12 +28,12 @@ pub fn text(copy: &ShardCopy) -> String {
     text
 }
 
-/// Returns an indented line for each copy. Each line begins with a line break.
-pub fn lines<'c>(copies: impl IntoIterator<Item = &'c ShardCopy>) -> String {
+/// Returns an indented line for each copy.
+pub fn lines<'c>(copies: impl IntoIterator<Item = &'c ShardCopy>) -> Text {
     copies
         .into_iter()
-        .map(|copy| format!("\n  shard {}: {}", copy.shard, text(copy)))
-        .join("")
+        .map(|copy| format!("  shard {}: {}", copy.shard, text(copy)))
+        .collect()
 }
 
 pub fn to_json(copy: &ShardCopy) -> Value {

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::context::{CliContext, check_address};
 use crate::exit::{CliError, Exit};
+use crate::output::Text;
 use crate::records::{FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
 use kvorum_protocol::v1::{InitReply, InitRequest};
@@ -133,13 +134,13 @@ pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
 pub fn print_created(context: &CliContext, reply: InitReply) -> Result<Exit, CliError> {
     let cluster_id = reply.cluster_id;
     let shards = reply.shards.len();
-    let mut text = format!(
+    let mut text = Text::from(format!(
         "created cluster {cluster_id}: {} nodes, {shards} shards",
         reply.nodes.len()
-    );
+    ));
     let mut nodes = Vec::new();
     for node in reply.nodes {
-        text += &format!("\n  node {}: {}", node.id, node.grpc_addr);
+        text.push(format!("  node {}: {}", node.id, node.grpc_addr));
         nodes.push(json!({ "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr }));
     }
     context.finish(

@@ -374,13 +374,18 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
         variables.push(format!("TEMPORAL_ADDRESS={address}"));
     }
 
-    let text = format!(
-        "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
-         export {}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
+    let mut text = output::Text::from(format!(
+        "cluster {} is ready; its nodes are also listed in {}",
         cluster.cluster_id,
-        path.display(),
-        variables.join("\n  export ")
-    );
+        path.display()
+    ));
+    text.paragraph(table);
+    text.paragraph("In another terminal, run:");
+    for variable in variables {
+        text.push(format!("  export {variable}"));
+    }
+    text.push("  kvorum status");
+    text.paragraph("Press Ctrl-C to stop all nodes.");
     context.print(
         text,
         json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }),

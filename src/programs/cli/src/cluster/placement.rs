@@ -11,7 +11,8 @@ use crate::cluster::copies;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, or_dash, print_line};
+use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
+use crate::progress;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{
@@ -105,9 +106,7 @@ pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Timestamp(event.ts).unix_ms());
         let time = humantime::format_rfc3339_seconds(time).to_string();
         match context.output {
-            OutputFormat::Text => {
-                _ = table.add_row(cells![time, step.shard, step.action, step.reason])
-            }
+            OutputFormat::Text => table.add_row(cells![time, step.shard, step.action, step.reason]),
             OutputFormat::Json => print_line(step_json(&step).with("time", time))?,
         }
     }
@@ -256,7 +255,7 @@ impl Handover {
 /// `Conflict` if another command has changed the state of the node. `Unavailable` if no
 /// moves are planned or in progress for [`STUCK_TIMEOUT`].
 async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
-    let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
+    let bar = progress::bar(None, progress::Unit::Shards);
     let mut last_progress = Instant::now();
     loop {
         let placement = match get_once(context).await {
@@ -264,7 +263,7 @@ async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
             // The leader of the system shard may be changing, so try again.
             Err(error) => {
                 last_progress = Instant::now();
-                bar.set_message(error.message);
+                progress::set_message(&bar, error.message);
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -297,7 +296,7 @@ async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
 
         // Don't show 0 while the command still waits.
         bar.set_position(handover.shards_left(node).max(1).into());
-        bar.set_message(copies::lines(&placement.copies));
+        progress::set_message(&bar, Text::from("").and(copies::lines(&placement.copies)));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -354,9 +353,9 @@ pub fn print_steps(
         (false, true) => "accepted: nothing is moved now",
         (false, false) => "the next steps are:",
     };
-    let mut text = title.to_owned();
+    let mut text = Text::from(title);
     for step in next {
-        text += &format!("\n{}", step_text(step));
+        text.push(step_text(step));
     }
     context.finish(
         text,
@@ -372,7 +371,7 @@ pub(crate) fn step_json(step: &PlacementStep) -> Value {
     json!({ "shard": step.shard, "action": step.action, "reason": step.reason })
 }
 
-fn nodes_text(placement: &GetPlacementReply) -> String {
+fn nodes_text(placement: &GetPlacementReply) -> Text {
     let mut table = output::table(&[
         "NODE",
         "ADDRESS",
@@ -404,28 +403,28 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
             }
         ]);
     }
-    let mut text = format!("{table}{}", upgrade_text(placement));
+    let mut text = Text::from(table);
+    text.paragraph(upgrade_text(placement));
     if !placement.moving.is_empty() {
-        text += &format!(
-            "\n\nmoving now: replicas or leaders of shards {}",
+        text.paragraph(format!(
+            "moving now: replicas or leaders of shards {}",
             placement.moving.iter().join(", ")
-        );
+        ));
     }
     if !placement.copies.is_empty() {
-        text += &format!("\n\ncopies:{}", copies::lines(&placement.copies));
+        text.paragraph("copies:");
+        text.push(copies::lines(&placement.copies));
     }
     if !placement.next.is_empty() {
-        text += &format!(
-            "\n\nnext steps:\n{}",
-            placement.next.iter().map(step_text).join("\n")
-        );
+        text.paragraph("next steps:");
+        text.push(placement.next.iter().map(step_text).collect::<Text>());
     }
     text
 }
 
 /// Describes an unfinished upgrade. Returns an empty text if the cluster already has the newest version that any
 /// of its nodes supports.
-fn upgrade_text(placement: &GetPlacementReply) -> String {
+fn upgrade_text(placement: &GetPlacementReply) -> Text {
     let current = placement.cluster_version;
     let versions = placement
         .nodes
@@ -433,7 +432,7 @@ fn upgrade_text(placement: &GetPlacementReply) -> String {
         .filter_map(|node| node.max_cluster_version);
     let newest = versions.max().unwrap_or(current);
     if newest <= current {
-        return String::new();
+        return Text::default();
     }
     let behind = placement
         .nodes
@@ -446,7 +445,7 @@ fn upgrade_text(placement: &GetPlacementReply) -> String {
     } else {
         format!("when these nodes are upgraded and running: {behind}")
     };
-    format!("\n\nthe cluster version is {current}, and will rise to {newest} {condition}")
+    format!("the cluster version is {current}, and will rise to {newest} {condition}").into()
 }
 
 fn state_name(node: &PlacedNode) -> &'static str {
@@ -466,13 +465,12 @@ fn node_json(placed: &PlacedNode) -> Value {
 }
 
 fn print_settings(context: &CliContext, settings: &PlacementSettings) -> Result<Exit, CliError> {
-    let text = format!(
-        "replicas        {}\ngrace           {}\nmax-moves       {}\nmax-shard-size  {} MiB",
-        settings.replicas(),
-        output::duration(settings.grace_ms()),
-        settings.max_moves(),
-        settings.max_shard_bytes() >> 20
-    );
+    let text = Text::from_iter([
+        format!("replicas        {}", settings.replicas()),
+        format!("grace           {}", output::duration(settings.grace_ms())),
+        format!("max-moves       {}", settings.max_moves()),
+        format!("max-shard-size  {} MiB", settings.max_shard_bytes() >> 20),
+    ]);
     context.finish(
         text,
         fields!(settings => replicas, grace_ms, max_moves, max_shard_bytes),

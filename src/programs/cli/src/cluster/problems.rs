@@ -1,7 +1,6 @@
 //! The problems of a whole cluster, as `kvorum status` and `kvorum doctor` show them.
 
-use itertools::Itertools;
-
+use crate::output::Text;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::convert::problem_to_proto;
 use kvorum_protocol::v1::{GetStatusReply, Node, NodeProblem};
@@ -94,21 +93,19 @@ fn headline(reported: &ReportedProblem) -> String {
 }
 
 /// Returns a paragraph with one line for each problem, or an empty text.
-pub fn summary(problems: &[ReportedProblem]) -> String {
+pub fn summary(problems: &[ReportedProblem]) -> Text {
     if problems.is_empty() {
-        return String::new();
+        return Text::default();
     }
-    format!(
-        "\n\n{}\n`kvorum doctor` shows what to do",
-        problems.iter().map(headline).join("\n")
-    )
+    let headlines: Text = problems.iter().map(headline).collect();
+    headlines.and("`kvorum doctor` shows what to do")
 }
 
 /// Describes a problem with its fix and its runbook.
-pub fn details(reported: &ReportedProblem) -> String {
-    let mut text = format!("{}\n  fix: {}", headline(reported), reported.problem.fix);
+pub fn details(reported: &ReportedProblem) -> Text {
+    let mut text = Text::from(headline(reported)).and(format!("  fix: {}", reported.problem.fix));
     if let Some(kind) = ProblemKind::from_name(&reported.problem.kind) {
-        text += &format!("\n  runbook: {}", kind.runbook_url());
+        text.push(format!("  runbook: {}", kind.runbook_url()));
     }
     text
 }

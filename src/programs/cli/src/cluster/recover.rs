@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
+use crate::output::Text;
 use crate::progress::{self, Unit};
 use crate::{confirm, output};
 use kvorum_server::{RangeSource, SurvivingData};
@@ -23,9 +24,10 @@ Stop the surviving nodes first. Their directories are not changed. The result is
 start it with `kvorum serve --join ADDRESSES`, and let empty nodes join it. If the command is interrupted, run it again. \
 docs/runbooks/majority-lost.md describes all steps.";
 
-const CONSEQUENCES: &str = "\
-Writes after LAST WRITE are lost, even if they were acknowledged. A transaction over several shards can then be incomplete.
-Old versions and the changelog are dropped: consumers and watches must start again, and indexes are rebuilt.";
+const CONSEQUENCES: [&str; 2] = [
+    "Writes after LAST WRITE are lost, even if they were acknowledged. A transaction over several shards can then be incomplete.",
+    "Old versions and the changelog are dropped: consumers and watches must start again, and indexes are rebuilt.",
+];
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -78,7 +80,8 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
         return Ok(Exit::Negative);
     }
 
-    let bar = progress::bar(None, Unit::Bytes).with_message("copying");
+    let bar = progress::bar(None, Unit::Bytes);
+    progress::set_message(&bar, "copying");
     let cluster = data.recover_into(target, &|bytes| bar.inc(bytes));
     bar.finish_and_clear();
 
@@ -90,9 +93,12 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
         ""
     };
     let text = format!(
-        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target} --join ADDRESSES`{tls}, and let empty nodes join it"
+        "recovered as cluster {cluster}: start it with `kvorum serve --data {target} --join ADDRESSES`{tls}, and let empty nodes join it"
     );
-    context.finish(text, json!({ "cluster_id": cluster, "data": target }))
+    context.finish(
+        Text::from("").and(text),
+        json!({ "cluster_id": cluster, "data": target }),
+    )
 }
 
 /// Reads the data directories of stopped nodes.
@@ -191,7 +197,7 @@ fn bounds(range: &KeyRange) -> [String; 2] {
     [output::shard_bound(&range.start), end]
 }
 
-fn plan_text(data: &SurvivingData) -> String {
+fn plan_text(data: &SurvivingData) -> Text {
     let mut table = output::table(&[
         "START",
         "END",
@@ -215,13 +221,16 @@ fn plan_text(data: &SurvivingData) -> String {
         rolled_back_txns,
         ..
     } = data;
-    let warnings: String = warnings(data)
+    let warnings: Text = warnings(data)
         .iter()
-        .map(|warning| format!("warning: {warning}\n"))
+        .map(|warning| format!("warning: {warning}"))
         .collect();
-    format!(
-        "cluster {cluster}\n\n{table}\n\n{warnings}Open transactions: {committed_txns} to complete, {rolled_back_txns} to roll back.\n{CONSEQUENCES}"
-    )
+    let mut text = Text::from(format!("cluster {cluster}"));
+    text.paragraph(table);
+    text.paragraph(warnings.and(format!(
+        "Open transactions: {committed_txns} to complete, {rolled_back_txns} to roll back."
+    )));
+    text.and(Text::from_iter(CONSEQUENCES))
 }
 
 fn source_cells(source: &RangeSource) -> [String; 5] {

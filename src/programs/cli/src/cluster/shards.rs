@@ -12,7 +12,7 @@ use crate::cluster::placement::{
 };
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, cells, or_dash, print_line};
+use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
 use crate::{input, progress};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
@@ -297,10 +297,8 @@ async fn wait(
     while last_seen.elapsed() < STUCK_TIMEOUT {
         // After an error, try again, because the leader of the system shard may be changing.
         if let Ok(placement) = get(context).await {
-            spinner.set_message(format!(
-                "{what}{}",
-                copies::lines(copies::of_shard(&placement, step.shard))
-            ));
+            let copies = copies::lines(copies::of_shard(&placement, step.shard));
+            progress::set_message(&spinner, Text::from(&what).and(copies));
             let is_moving = placement.moving.contains(&step.shard);
             was_complete |= is_complete(&placement);
             if was_complete && !is_moving {
@@ -396,12 +394,15 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
             break placement;
         }
 
-        spinner.set_message(format!(
-            "{} steps started, {} shards changing{}",
+        let counts = format!(
+            "{} steps started, {} shards changing",
             steps.len(),
-            placement.moving.len(),
-            copies::lines(&placement.copies)
-        ));
+            placement.moving.len()
+        );
+        progress::set_message(
+            &spinner,
+            Text::from(counts).and(copies::lines(&placement.copies)),
+        );
         next = more;
         last_reply = Instant::now();
     };

@@ -1,7 +1,6 @@
 //! `kvorum status`: show the nodes, the shards and their leaders.
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -13,7 +12,7 @@ use crate::cluster::{placement, problems};
 use crate::context::CliContext;
 use crate::exit::{self, CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, or_dash};
+use crate::output::{self, OutputFormat, Text, cells, or_dash};
 use kvorum_health::ProblemKind;
 use kvorum_placement::tolerated_failures;
 use kvorum_protocol::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
@@ -37,13 +36,11 @@ pub struct Args {
 }
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Moves the cursor to the top left corner of the terminal, and clears the terminal.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// The status of a cluster, in both output formats.
 struct StatusReport {
     is_healthy: bool,
-    text: String,
+    text: Text,
     json: Value,
 }
 
@@ -51,7 +48,7 @@ impl StatusReport {
     fn of_error(error: &Error) -> Self {
         Self {
             is_healthy: false,
-            text: error.message.clone(),
+            text: Text::from(&error.message),
             json: json!({ "error": exit::to_json(error) }),
         }
     }
@@ -67,8 +64,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
 /// Prints the status again and again, until Ctrl-C. The exit code is that of the last status.
 async fn watch(context: &CliContext) -> Result<Exit, CliError> {
-    let is_screen = context.output == OutputFormat::Text && std::io::stdout().is_terminal();
-    let clear = if is_screen { CLEAR } else { "" };
+    let is_screen = context.output == OutputFormat::Text && output::stdout_is_terminal();
 
     let mut last = Exit::Success;
     let watching = async {
@@ -84,8 +80,10 @@ async fn watch(context: &CliContext) -> Result<Exit, CliError> {
                 Exit::Negative
             };
 
-            let text = format!("{clear}{}", report.text);
-            output::try_print_line(context.format(text, report.json))?;
+            if is_screen {
+                output::clear_screen()?;
+            }
+            output::try_print_line(context.format(report.text, report.json))?;
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     };
@@ -116,11 +114,13 @@ async fn report(context: &CliContext) -> Result<StatusReport> {
     let backup_age_ms = backup_age_ms(&statuses);
 
     let mut text = text(&map, &statuses);
-    text += &problems::summary(&problems::of_nodes(&map.nodes, &statuses));
-    text += &replication.text(map.shards.len());
+    text.paragraph(problems::summary(&problems::of_nodes(
+        &map.nodes, &statuses,
+    )));
+    text.paragraph(replication.text(map.shards.len()));
     if let Some(age_ms) = backup_age_ms {
         let age = output::duration(age_ms - age_ms % 1000);
-        text += &format!("\nage of the last backup: {age}");
+        text.push(format!("age of the last backup: {age}"));
     }
 
     let json = json(&map, &statuses)
@@ -201,28 +201,28 @@ impl Replication {
         }
     }
 
-    /// Returns one or two lines, each after a line break. `shards` is the number of all shards.
-    fn text(&self, shards: usize) -> String {
-        let mut text = String::new();
+    /// Returns one or two lines. `shards` is the number of all shards.
+    fn text(&self, shards: usize) -> Text {
+        let mut text = Text::default();
         if let Some(wanted) = self.wanted {
-            text += &format!("\n\n{} of {shards} shards have ", self.complete_shards);
+            let mut line = format!("{} of {shards} shards have ", self.complete_shards);
             match wanted {
-                1 => text += "a running replica",
-                _ => text += &format!("{wanted} running replicas"),
+                1 => line += "a running replica",
+                _ => line += &format!("{wanted} running replicas"),
             }
             match self.changing_shards {
                 0 => {}
-                1 => text += "; 1 shard is being changed",
-                count => text += &format!("; {count} shards are being changed"),
+                1 => line += "; 1 shard is being changed",
+                count => line += &format!("; {count} shards are being changed"),
             }
+            text.push(line);
         }
 
         match self.tolerated_failures {
-            None => text += "\nit is unknown how many node failures the cluster tolerates",
-            Some(1) => text += "\nthe cluster now tolerates 1 node failure",
-            Some(count) => text += &format!("\nthe cluster now tolerates {count} node failures"),
+            None => text.and("it is unknown how many node failures the cluster tolerates"),
+            Some(1) => text.and("the cluster now tolerates 1 node failure"),
+            Some(count) => text.and(format!("the cluster now tolerates {count} node failures")),
         }
-        text
     }
 }
 
@@ -322,12 +322,12 @@ async fn report_without_map(context: &CliContext, map_error: Error) -> Result<St
     let json = json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason });
     Ok(StatusReport {
         is_healthy: false,
-        text: format!("{reason}\n\n{table}"),
+        text: Text::from(reason).and("").and(table),
         json,
     })
 }
 
-fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
+fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Text {
     let mut nodes = output::table(&[
         "NODE", "ADDRESS", "HTTP", "ZONE", "VERSION", "STATE", "LEADS", "UPTIME", "ON DISK",
     ]);
@@ -371,7 +371,10 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
         ]);
     }
 
-    format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
+    let mut text = Text::from(format!("cluster {}", map.cluster_id));
+    text.paragraph(nodes);
+    text.paragraph(shards);
+    text
 }
 
 fn json(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Value {

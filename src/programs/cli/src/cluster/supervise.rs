@@ -198,9 +198,10 @@ impl NodeProcess {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        let lines = log_tail(log, TAIL_LINES);
+        let tail = log_tail(log, TAIL_LINES);
+        output::note(tail.lines().collect::<output::Text>());
         let message = format!(
-            "the node at {grpc} {problem}; last lines of {}:\n{lines}",
+            "the node at {grpc} {problem}; the last lines of {} are shown above",
             log.display()
         );
         Err(Error::unavailable(message))

@@ -1,7 +1,6 @@
 //! `kvorum delete`: delete a key, or all keys with a prefix.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
 
 use serde_json::json;
 
@@ -76,7 +75,7 @@ async fn delete_prefix(
 ) -> Result<Exit, CliError> {
     let client = context.client().await?;
     // Count the keys only if the confirmation or the progress bar needs their number.
-    let total = if skip_confirmation && !io::stderr().is_terminal() {
+    let total = if skip_confirmation && !output::stderr_is_terminal() {
         None
     } else {
         Some(count(&client, &range).await?)

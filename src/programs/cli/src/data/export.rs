@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::fd::AsFd;
+use std::io::{self, Write};
 
 use clap::ValueEnum;
 use indicatif::ProgressBar;
@@ -16,9 +14,8 @@ use crate::objects::ObjectExt;
 use crate::{input, output, progress, records};
 use kvorum_client::{Client, Row, Scan, ScanOptions};
 use kvorum_input_formats::json::EXPORT_FAILED;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, Result, Timestamp, escape_controls};
 
-const BUFFER_BYTES: usize = 64 * 1024;
 const STEP_ROWS: usize = 1_000;
 const STEP_BYTES: usize = 1024 * 1024;
 
@@ -62,16 +59,14 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let is_terminal = std::io::stdout().is_terminal();
+    let is_terminal = output::stdout_is_terminal();
     // A progress bar would be mixed with the rows on a terminal.
     let bar = if is_terminal {
         ProgressBar::hidden()
     } else {
         progress::bar(None, progress::Unit::Keys)
     };
-    // `Stdout` would hold back the beginning of a line: see `ObjectWriter`.
-    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let mut out = BufWriter::with_capacity(BUFFER_BYTES, stdout);
+    let mut out = output::ExactOutput::new()?;
     let result = match args.format {
         ExportFormat::Ndjson => {
             let mut objects = ObjectWriter::new(&mut out);
@@ -195,7 +190,9 @@ impl<W: Write> ObjectWriter<W> {
         if self.has_open_line {
             self.line.extend(Self::LINE_END);
         }
-        serde_json::to_writer(&mut self.line, object)?;
+        let json = serde_json::to_string(object)?;
+        self.line
+            .extend_from_slice(escape_controls(&json).as_bytes());
         assert_eq!(self.line.pop(), Some(b'}'), "a row is an object");
         self.has_open_line = true;
         self.out.write_all(&self.line)

@@ -1,7 +1,7 @@
 //! `kvorum get`: read a value.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 
 use serde_json::{Value, json};
 
@@ -25,6 +25,8 @@ Examples:
   kvorum get greeting --level bounded --max-staleness 2s
                                                from any replica, at most 2 s old
   kvorum get greeting --explain                also show which replica served the read, and why
+
+A pipe or a file receives the exact value. On a terminal, control characters other than line breaks and tabs are escaped.
 
 Exit code 1: the key does not exist.";
 
@@ -102,11 +104,11 @@ fn explain_json(result: &ReadResult) -> Value {
 }
 
 fn print_raw(value: &[u8]) -> std::io::Result<()> {
-    let mut out = output::stdout();
+    let mut out = output::ExactOutput::new()?;
     out.write_all(value)?;
     // On a terminal, add a line break, so that the shell's next prompt starts on a new line. In a
     // pipe or file, the output is exactly the value.
-    if std::io::stdout().is_terminal() && !value.ends_with(b"\n") {
+    if output::stdout_is_terminal() && !value.ends_with(b"\n") {
         out.write_all(b"\n")?;
     }
     out.flush()

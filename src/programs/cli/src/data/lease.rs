@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
-use crate::output::{self, cells, duration};
+use crate::output::{self, Text, cells, duration};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -102,22 +102,24 @@ fn not_found(id: u64) -> Exit {
     Exit::Negative
 }
 
-fn table(leases: &[Lease]) -> String {
+fn table(leases: &[Lease]) -> Text {
     let mut table = output::table(&["ID", "TTL", "REMAINING", "OWNER"]);
     for lease in leases {
         let [ttl, remaining] = [lease.ttl_ms, lease.remaining_ms].map(duration);
         table.add_row(cells![lease.id, ttl, remaining, output::dash(&lease.owner)]);
     }
-    table.to_string()
+    table.into()
 }
 
 fn show(context: &CliContext, lease: &Lease) -> Result<Exit, CliError> {
-    let mut text = table(std::slice::from_ref(lease)) + "\n\nkeys:";
-    if lease.keys.is_empty() {
-        text += " none";
-    }
+    let mut text = table(std::slice::from_ref(lease));
+    text.paragraph(if lease.keys.is_empty() {
+        "keys: none"
+    } else {
+        "keys:"
+    });
     for key in &lease.keys {
-        text += &format!("\n  {}", output::key(key, context.hex));
+        text.push(format!("  {}", output::key(key, context.hex)));
     }
 
     let keys: Value = lease

@@ -1,7 +1,6 @@
 //! `kvorum scan`: read a range of rows in key order, from one consistent snapshot across shards.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
@@ -79,13 +78,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let keys_only = args.keys_only;
     let hex = context.hex;
     let mut out = output::stdout();
-    let to_terminal = std::io::stdout().is_terminal();
+    let to_terminal = output::stdout_is_terminal();
     while let Some(Row { key, record }) = rows.next().await.transpose()? {
         match context.output {
-            OutputFormat::Text => {
-                writeln!(out, "{}", output::row_line(&key, &record, keys_only, hex))?
-            }
-            OutputFormat::Json => writeln!(out, "{}", objects::row(&key, &record, keys_only, hex))?,
+            OutputFormat::Text => out.print(output::row_line(&key, &record, keys_only, hex))?,
+            OutputFormat::Json => out.print(objects::row(&key, &record, keys_only, hex))?,
         }
         if to_terminal {
             out.flush()?;

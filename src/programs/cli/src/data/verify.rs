@@ -15,7 +15,7 @@ use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, cells};
+use crate::output::{self, Text, cells};
 use crate::records::{RecordReader, SourceArgs};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row};
@@ -101,10 +101,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let records = expected.len();
     let replicas = list.len();
-    let text = format!(
-        "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
+    let mut text = Text::from(table);
+    text.paragraph(format!(
+        "compared {records} records with {replicas} replicas: {bad} wrong or missing; \
              {bad_lines} invalid lines skipped"
-    );
+    ));
     let json = json!({
         "records": records, "ok": bad == 0, "bad": bad, "bad_lines": bad_lines, "replicas": list,
     });

@@ -13,6 +13,7 @@ use crate::context::CliContext;
 use crate::doctor::cluster::Diagnosis;
 use crate::exit::{CliError, Exit, file_error};
 use crate::objects::ObjectExt;
+use crate::output::Text;
 use kvorum_server::http::problem_json;
 use kvorum_server::{DirectoryReport, check_directory};
 use kvorum_types::Result;
@@ -52,8 +53,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
     let objects: Value = problems.iter().map(to_json).collect();
     let report = json!({ "checked": checked, "problems": objects });
-    let mut paragraphs: Vec<String> = problems.iter().map(problems::details).collect();
-    paragraphs.push(match problems.len() {
+    let mut text = Text::default();
+    for problem in &problems {
+        text.paragraph(problems::details(problem));
+    }
+    text.paragraph(match problems.len() {
         0 => format!("found no problems ({checked})"),
         1 => format!("found 1 problem ({checked})"),
         count => format!("found {count} problems ({checked})"),
@@ -62,9 +66,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(path) = &args.archive {
         files.push(("problems.json".to_owned(), format!("{report:#}\n")));
         archive::write(path, &files).map_err(|error| file_error(path, "write", &error))?;
-        paragraphs.push(format!("wrote {}", path.display()));
+        text.paragraph(format!("wrote {}", path.display()));
     }
-    context.answer(problems.is_empty(), paragraphs.join("\n\n"), report)
+    context.answer(problems.is_empty(), text, report)
 }
 
 fn to_json(reported: &ReportedProblem) -> Value {

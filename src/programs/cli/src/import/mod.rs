@@ -360,8 +360,10 @@ impl Import {
             self.add_to_batch(next);
         }
         self.progress.set_position(self.stats.bytes);
-        self.progress
-            .set_message(format!("{} records", self.stats.acknowledged));
+        progress::set_message(
+            &self.progress,
+            format!("{} records", self.stats.acknowledged),
+        );
 
         let Some(FailedLines { lines, error }) = batch.failed else {
             return Ok(());

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::context::{CliContext, check_address, variable};
 use crate::exit::{CliError, Exit};
+use crate::output::Text;
 use crate::progress;
 use kvorum_temporal_import::{ImportedNamespace, TemporalImport, TemporalSource};
 use kvorum_tls::TlsFiles;
@@ -117,7 +118,7 @@ pub async fn run(
         .map_err(|error| ImportState::Checked.explain(error))?;
     let bar = progress::bar(Some(0), progress::Unit::Items);
     let show = |step: &str, done: usize, total: Option<usize>| {
-        bar.set_message(step.to_owned());
+        progress::set_message(&bar, step);
         bar.set_length(total.unwrap_or(done) as u64);
         bar.set_position(done as u64);
     };
@@ -137,11 +138,13 @@ pub async fn run(
 
     let report = import.report();
     let is_complete = is_movable(&import);
-    let mut text: String = report.iter().map(describe).collect();
-    text += &format!("{}.", state.explanation());
-    if !is_complete && !args.skip_unmovable {
-        text += " Remove the obstacles, or use --skip-unmovable.";
-    }
+    let mut text: Text = report.iter().map(describe).collect();
+    let advice = if is_complete || args.skip_unmovable {
+        ""
+    } else {
+        " Remove the obstacles, or use --skip-unmovable."
+    };
+    text.push(format!("{}.{advice}", state.explanation()));
     let json = json!({ "state": state.name(), "namespaces": report });
     context.answer(is_complete, text, json)
 }
@@ -178,9 +181,9 @@ fn is_movable(import: &TemporalImport<'_>) -> bool {
         .all(|namespace| namespace.obstacles.is_empty())
 }
 
-fn describe(report: &ImportedNamespace) -> String {
-    let name = report.namespace.escape_debug();
-    let mut text = match (
+fn describe(report: &ImportedNamespace) -> Text {
+    let name = &report.namespace;
+    let summary = match (
         report.open_runs,
         report.closed_runs,
         report.schedules,
@@ -188,20 +191,23 @@ fn describe(report: &ImportedNamespace) -> String {
     ) {
         (Some(open), Some(closed), Some(schedules), Some(deployments)) => {
             format!(
-                "{name}: {open} open runs, {closed} closed runs, {schedules} schedules, {deployments} worker deployments\n"
+                "{name}: {open} open runs, {closed} closed runs, {schedules} schedules, {deployments} worker deployments"
             )
         }
         _ => format!(
-            "{name}: copied by an earlier command; later changes in Temporal are not copied\n"
+            "{name}: copied by an earlier command; later changes in Temporal are not copied"
         ),
     };
+    let mut text = Text::from(summary);
     for (label, findings) in [
         ("warning", &report.warnings),
         ("not movable", &report.obstacles),
     ] {
         for finding in findings {
-            let reason = finding.reason.replace(char::is_control, " ");
-            text += &format!("  {label}: {} {:?}: {reason}\n", finding.kind, finding.id);
+            text.push(format!(
+                "  {label}: {} {:?}: {}",
+                finding.kind, finding.id, finding.reason
+            ));
         }
     }
     text

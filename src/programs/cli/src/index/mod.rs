@@ -8,7 +8,6 @@ mod show;
 mod verify;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +19,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::objects::ObjectExt;
-use crate::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat, Text};
 use crate::progress::{self, Unit};
 use kvorum_types::KeyPrefix;
 use kvorum_types::{Error, ErrorKind, Result};
@@ -438,11 +437,11 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
             }
             Ok(EnsureStatus::Pending { status, .. }) => {
                 has_connected = true;
-                bar.set_message(status);
+                progress::set_message(&bar, status);
             }
             // The build continues in the cluster even if its progress can't be read at the moment.
             Err(error) if error.kind == ErrorKind::Unavailable && has_connected => {
-                bar.set_message(error.message)
+                progress::set_message(&bar, error.message)
             }
             Err(error) => return Err(error),
         }
@@ -468,7 +467,7 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
             }
             // The build continues in the cluster even if its progress can't be read at the moment.
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                bar.set_message(error.message);
+                progress::set_message(&bar, error.message);
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -497,7 +496,7 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
         if let Some(halted) = current.filter(|progress| progress.state == "halted") {
             return Err(build_halted_error(name, halted));
         }
-        bar.set_message(current.map(describe_build).unwrap_or_default());
+        progress::set_message(&bar, current.map(describe_build).unwrap_or_default());
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -510,12 +509,12 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
         for letter in letters {
             let key = output::key(&letter.key, context.hex);
             match context.output {
-                OutputFormat::Text => {
-                    writeln!(out, "{}\t{key}\t{}", letter.commit_ts, letter.reason)?
-                }
-                OutputFormat::Json => {
-                    writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?
-                }
+                OutputFormat::Text => out.print(Text::columns([
+                    letter.commit_ts.to_string(),
+                    key,
+                    letter.reason,
+                ]))?,
+                OutputFormat::Json => out.print(show::dead_letter_json(&letter, context.hex))?,
             }
         }
         next_from = next;

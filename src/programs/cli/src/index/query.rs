@@ -1,15 +1,12 @@
 //! `kvorum query`: query a secondary index.
 
-use std::io::Write;
-
-use itertools::Itertools;
 use serde_json::json;
 
 use super::show::{dead_letter_json, dead_letters_text};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, OutputFormat};
+use crate::output::{self, BufferedOutput, OutputFormat, Text};
 use crate::reads::ReadArgs;
 use kvorum_client::{Freshness, IndexQuery, JsonValue, QueryItem, QueryPage};
 use kvorum_types::{Error, ReadAt, Timestamp};
@@ -179,7 +176,7 @@ async fn print_pages(
             for line in &page.explain {
                 match context.output {
                     OutputFormat::Text => output::note(line),
-                    OutputFormat::Json => writeln!(out, "{}", json!({ "explain": line }))?,
+                    OutputFormat::Json => out.print(json!({ "explain": line }))?,
                 }
             }
         }
@@ -206,21 +203,24 @@ async fn print_pages(
     }
 }
 
-fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result<(), CliError> {
+fn print(out: &mut BufferedOutput, context: &CliContext, item: &QueryItem) -> Result<(), CliError> {
     match context.output {
         OutputFormat::Text => {
             let mut columns = Vec::new();
             if let Some(key) = &item.key {
                 columns.push(output::key(key, context.hex));
             }
-            let mut parts = PARTS
+            let mut parts: Vec<String> = PARTS
                 .iter()
-                .flat_map(|name| part_texts(name, item.json.get(*name)));
-            columns.push(parts.join("\t"));
+                .flat_map(|name| part_texts(name, item.json.get(*name)))
+                .collect();
+            // A result without parts has an empty column.
+            parts.resize(parts.len().max(1), String::new());
+            columns.extend(parts);
             if let Some(value) = &item.value {
                 columns.push(output::line_bytes(value, context.hex));
             }
-            writeln!(out, "{}", columns.join("\t"))?;
+            out.print(Text::columns(columns))?;
         }
         OutputFormat::Json => {
             let row = match &item.key {
@@ -228,7 +228,7 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
                 None => json!({}),
             };
             let row = row.with_some_bytes("value", &item.value, context.hex);
-            writeln!(out, "{}", objects::with_exact(row, item.json.clone()))?;
+            out.print(objects::with_exact(row, item.json.clone()))?;
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use itertools::Itertools;
 use serde_json::{Value, json};
 
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, cells, or_dash};
+use crate::output::{self, Text, cells, or_dash};
 use kvorum_protocol::v1::{
     DeadLetter, IndexProgress, IndexRecord, IndexSpec, IndexStatus, IndexVersion,
 };
@@ -89,7 +89,7 @@ fn state(progress: &IndexProgress) -> &str {
 }
 
 /// Formats the progress of a version in one line, followed by lines for problems.
-pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
+pub(super) fn line(name: &str, progress: &IndexProgress) -> Text {
     let mut line = format!("version {}: {}", progress.version, state(progress));
     match progress.watermark {
         0 => line.push_str(&format!(", {} rows read", progress.scanned_rows)),
@@ -103,26 +103,27 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
             }
         }
     }
+    let mut text = Text::from(line);
     if progress.dead_letters > 0 {
         let first = progress.first_dead_letter.as_ref();
-        line.push_str(&format!(
-            "\n  {}",
+        text.push(format!(
+            "  {}",
             dead_letters_text(name, progress.dead_letters, first)
         ));
     }
     if progress.state == "halted" {
-        line.push_str(&format!("\n  {}", halted_text(name, progress)));
+        text.push(halted_text(name, progress));
     }
     if !progress.failing.is_empty() {
-        line.push_str(&format!("\n  not making progress: {}", progress.failing));
+        text.push(format!("  not making progress: {}", progress.failing));
     }
-    line
+    text
 }
 
 /// Explains why a version has halted. If a row is the cause, also says how to continue.
-fn halted_text(name: &str, progress: &IndexProgress) -> String {
+fn halted_text(name: &str, progress: &IndexProgress) -> Text {
     if progress.halted_key.is_empty() {
-        return progress.halted_reason.clone();
+        return format!("  {}", progress.halted_reason).into();
     }
 
     // A watermark of 0 means that the version is still being built. Until it is built, `index rebuild` is rejected.
@@ -134,22 +135,23 @@ fn halted_text(name: &str, progress: &IndexProgress) -> String {
     } else {
         format!("run `kvorum index rebuild {name} --on-error dead-letter`")
     };
-    format!(
-        "halted at the row {}: {}\n  To skip this row, run `kvorum index resume {name} \
-         --skip-row`. To skip all such rows, {skip_all}",
-        kvorum_types::quoted_key(&progress.halted_key),
-        progress.halted_reason
-    )
+    let key = kvorum_types::quoted_key(&progress.halted_key);
+    Text::from_iter([
+        format!("  halted at the row {key}: {}", progress.halted_reason),
+        format!(
+            "  To skip this row, run `kvorum index resume {name} --skip-row`. To skip all such rows, {skip_all}"
+        ),
+    ])
 }
 
-pub(super) fn status(status: &IndexStatus) -> String {
+pub(super) fn status(status: &IndexStatus) -> Text {
     let Some(record) = &status.record else {
-        return String::new();
+        return Text::default();
     };
-    let mut lines = vec![format!(
+    let mut lines = Text::from(format!(
         "index {}, created at {}",
         record.name, record.created_ts
-    )];
+    ));
     let new_state = if record.is_built {
         "ready, waiting for `index swap`"
     } else {
@@ -182,9 +184,9 @@ pub(super) fn status(status: &IndexStatus) -> String {
         lines.push(format!("rebuilt automatically: {}", record.restart_reason));
     }
     if record.dropped {
-        lines.push("dropped; its data is being deleted".to_owned());
+        lines.push("dropped; its data is being deleted");
     }
-    lines.join("\n")
+    lines
 }
 
 fn definition(spec: &IndexSpec) -> String {
@@ -210,7 +212,7 @@ fn definition(spec: &IndexSpec) -> String {
     text
 }
 
-pub(super) fn table(indexes: &[IndexRecord], states: &[&str]) -> String {
+pub(super) fn table(indexes: &[IndexRecord], states: &[&str]) -> Text {
     let mut table = output::table(&["INDEX", "VERSION", "STATE", "DEFINITION"]);
     for (record, state) in indexes.iter().zip(states) {
         let version = record.active.as_ref().or(record.building.as_ref());
@@ -225,5 +227,5 @@ pub(super) fn table(indexes: &[IndexRecord], states: &[&str]) -> String {
             definition
         ]);
     }
-    table.to_string()
+    table.into()
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::line_bytes;
+use crate::output::{Text, line_bytes};
 use kvorum_client::{Client, ScanOptions};
 use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
 use kvorum_protocol::convert;
@@ -37,13 +37,11 @@ pub(super) async fn run(
     let rows = stored.rows.len();
     let count = differences.len();
     let listed = &differences[..count.min(MAX_LISTED)];
-    let text = match count {
+    let verdict = match count {
         0 => format!("index {name} is correct: all {rows} entries match the rows at {watermark}"),
-        _ => format!(
-            "index {name} is wrong: at {watermark}, {count} entries differ\n{}",
-            listed.join("\n")
-        ),
+        _ => format!("index {name} is wrong: at {watermark}, {count} entries differ"),
     };
+    let text = Text::from(verdict).and(Text::from_iter(listed));
     let json = json!({ "rows": rows, "differences": count, "first": listed });
     context.answer(
         differences.is_empty(),

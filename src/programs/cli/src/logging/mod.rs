@@ -1,16 +1,21 @@
 //! The log on standard error, as text or as JSON. Text is coloured on a terminal.
 
+#![allow(clippy::disallowed_methods, reason = "`Escaped` formats all events")]
+
 pub mod background_writer;
+pub mod escaping;
 pub mod recent_log;
 pub mod traces;
 
 use std::io::IsTerminal;
 
 use clap::ValueEnum;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::DefaultFields;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 
+use crate::logging::escaping::Escaped;
 use crate::logging::recent_log::RecentLog;
 use crate::logging::traces::TraceExporter;
 
@@ -35,14 +40,7 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     } else {
         BoxMakeWriter::new(std::io::stderr)
     };
-    let log = tracing_subscriber::fmt::layer()
-        .with_writer(writer)
-        .with_ansi(std::io::stderr().is_terminal());
-    let log = match format {
-        LogFormat::Text => log.boxed(),
-        LogFormat::Json => log.json().flatten_event(true).boxed(),
-    };
-    let log = log.and_then(RecentLog);
+    let log = log_layer(format, writer, std::io::stderr().is_terminal()).and_then(RecentLog);
     // `try_init` fails only if the process already has a logger. That logger remains in use.
     let _ = match traces {
         None => tracing_subscriber::registry()
@@ -54,4 +52,60 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
             .with(traces.layer())
             .try_init(),
     };
+}
+
+fn log_layer(
+    format: LogFormat,
+    writer: BoxMakeWriter,
+    has_colours: bool,
+) -> Box<dyn Layer<Registry> + Send + Sync> {
+    let log = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_ansi(has_colours);
+    match format {
+        LogFormat::Text => log.fmt_fields(Escaped(DefaultFields::new())).boxed(),
+        LogFormat::Json => log
+            .json()
+            .flatten_event(true)
+            .map_event_format(Escaped)
+            .boxed(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "a\x1b\x7f\u{9b}\u{2028}\u{202e}\r\nb";
+
+    /// Logs the text in a span, a field and a message.
+    fn log(format: LogFormat) -> String {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let writer = BoxMakeWriter::new(file.reopen().expect("opened"));
+        let subscriber = tracing_subscriber::registry().with(log_layer(format, writer, false));
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::warn_span!("request", key = %TEXT)
+                .in_scope(|| tracing::warn!(error = %TEXT, "{TEXT}"));
+        });
+        let log = std::fs::read_to_string(file.path()).expect("read");
+        let line = log.strip_suffix('\n').expect("a whole line");
+        assert!(
+            line.bytes().all(|byte| matches!(byte, b' '..=b'~')),
+            "{line:?}"
+        );
+        log
+    }
+
+    #[test]
+    fn both_formats_escape_spans_fields_and_messages() {
+        assert_eq!(
+            log(LogFormat::Text).matches(r"\u2028\u202e\r\nb").count(),
+            3
+        );
+        let event: serde_json::Value = serde_json::from_str(&log(LogFormat::Json)).expect("JSON");
+        assert_eq!(
+            [&event["span"]["key"], &event["error"], &event["message"]],
+            [TEXT; 3]
+        );
+    }
 }

@@ -59,6 +59,7 @@ impl<S: Subscriber> Layer<S> for RecentLog {
                 name => write!(line, " {name}=(omitted)"),
             };
         });
+        let line = kvorum_types::escape_controls(&line);
         let mut events = EVENTS.lock();
         if events.len() == MAX_EVENTS {
             events.pop_front();

@@ -1,13 +1,19 @@
 //! The output of commands, as text or as JSON.
 
+mod streams;
+mod text;
+
 use std::fmt::Display;
-use std::io::{self, BufWriter, Stdout, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::ValueEnum;
-use comfy_table::{ContentArrangement, Table, presets};
 
 use kvorum_types::Record;
+pub use streams::{
+    BufferedOutput, ExactOutput, clear_screen, note, print_line, prompt, stderr_is_terminal,
+    stdout, stdout_file, stdout_is_terminal, try_print_line,
+};
+pub use text::{Text, table};
 
 /// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -16,40 +22,6 @@ pub enum OutputFormat {
     Text,
     /// One JSON object; for scans and other streams, one object per line.
     Json,
-}
-
-pub fn stdout() -> BufWriter<Stdout> {
-    BufWriter::with_capacity(64 * 1024, io::stdout())
-}
-
-/// Prints a line. Ignores a closed pipe, so that the command finishes its work and keeps its exit code.
-pub fn print_line(text: impl Display) -> io::Result<()> {
-    match try_print_line(text) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        result => result,
-    }
-}
-
-/// Like [`print_line`], but fails if the pipe is closed.
-pub fn try_print_line(text: impl Display) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    writeln!(out, "{text}")?;
-    out.flush()
-}
-
-/// Prints a line on standard error. Ignores errors, whereas `eprintln!` would panic.
-pub fn note(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{text}");
-}
-
-/// Returns a table without borders, which `cut` and `awk` can process.
-pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table
-        .load_preset(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(header.iter().copied());
-    table
 }
 
 /// Formats bytes on one line. If `hex` is set, the result is hexadecimal. Otherwise, it is text in which
@@ -126,13 +98,9 @@ pub fn duration(ms: u64) -> String {
 }
 
 /// Formats a row as its key and, unless `keys_only` is set, a tab and its value.
-pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> String {
-    let key = self::key(key, hex);
-    if keys_only {
-        key
-    } else {
-        format!("{key}\t{}", line_bytes(&record.value, hex))
-    }
+pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> Text {
+    let value = (!keys_only).then(|| line_bytes(&record.value, hex));
+    Text::columns([self::key(key, hex)].into_iter().chain(value))
 }
 
 /// Formats values of different types as a row of a table.

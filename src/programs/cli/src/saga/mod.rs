@@ -6,7 +6,7 @@ mod schedule;
 mod show;
 
 use std::ffi::OsString;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -16,7 +16,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
 use crate::input;
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, print_line, stdout};
+use crate::output::{self, OutputFormat, Text, cells, print_line, stdout};
 use kvorum_client::{Client, StepResolution};
 use kvorum_definitions::saga::limits::MAX_SAGA_DEFINITION_BYTES;
 use kvorum_protocol::v1::{SagaFilter, SagaStart, SagaView};
@@ -355,12 +355,10 @@ async fn define(
             let result = if check_only { "is valid" } else { "is stored" };
             let name = definition.name();
             let version = definition.version();
-            format!(
-                "definition {name} version {version} {result}\n{}",
-                show::outline(&definition)
-            )
+            Text::from(format!("definition {name} version {version} {result}"))
+                .and(show::outline(&definition))
         }
-        OutputFormat::Json => definition.to_json(),
+        OutputFormat::Json => definition.to_json().into(),
     })?;
     Ok(Exit::Success)
 }
@@ -382,12 +380,8 @@ async fn definitions(
         (OutputFormat::Text, Some(_)) => {
             for one in &found {
                 let definition = kvorum_definitions::saga::Definition::from_json(&one.json)?;
-                print_line(format!(
-                    "{} version {}\n{}",
-                    one.name,
-                    one.version,
-                    show::outline(&definition)
-                ))?;
+                let title = format!("{} version {}", one.name, one.version);
+                print_line(Text::from(title).and(show::outline(&definition)))?;
             }
         }
         (OutputFormat::Text, None) => print_line(show::definitions_table(&found))?,
@@ -473,8 +467,8 @@ async fn history(context: &CliContext, client: &Client, id: &str) -> Result<Exit
         let (records, next) = client.connection().saga_history(id, from).await?;
         for record in records {
             match context.output {
-                OutputFormat::Text => writeln!(out, "{}", show::record_line(&record))?,
-                OutputFormat::Json => writeln!(out, "{}", show::record_json(&record))?,
+                OutputFormat::Text => out.print(show::record_line(&record))?,
+                OutputFormat::Json => out.print(show::record_json(&record))?,
             }
         }
         next_page = next;
@@ -507,11 +501,11 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
     let mut sagas = client.connection().sagas(filter);
     let mut out = stdout();
     if matches!(context.output, OutputFormat::Text) {
-        writeln!(out, "{}", show::LIST_HEADER)?;
+        out.print(show::LIST_HEADER)?;
     }
     let mut print = |saga: &SagaView| match context.output {
-        OutputFormat::Text => writeln!(out, "{}", show::list_line(saga)),
-        OutputFormat::Json => writeln!(out, "{}", show::saga_json(saga, context.hex)),
+        OutputFormat::Text => out.print(show::list_line(saga)),
+        OutputFormat::Json => out.print(show::saga_json(saga, context.hex)),
     };
     if let Some(limit) = args.limit {
         sagas.newest(limit).await?.iter().try_for_each(print)?;

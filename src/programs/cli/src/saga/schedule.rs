@@ -137,7 +137,7 @@ fn next_run(schedule: &SagaSchedule) -> String {
     }
 }
 
-fn table(schedules: &[SagaSchedule]) -> String {
+fn table(schedules: &[SagaSchedule]) -> output::Text {
     let mut table = output::table(&[
         "SCHEDULE", "CRON", "ZONE", "SAGA", "NEXT", "RUNS", "SKIPPED", "LAST",
     ]);
@@ -164,7 +164,7 @@ fn table(schedules: &[SagaSchedule]) -> String {
             schedule.last_id
         ]);
     }
-    table.to_string()
+    table.into()
 }
 
 fn as_json(schedule: &SagaSchedule) -> Value {

@@ -4,7 +4,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, time};
+use crate::output::{self, Text, time};
 use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
 use kvorum_protocol::v1::{SagaDefinition, SagaHistoryEntry, SagaStepView, SagaTaskView, SagaView};
 
@@ -34,7 +34,7 @@ pub fn list_line(saga: &SagaView) -> String {
 /// └ ▸ car        running, attempt 2, by worker-1
 ///   · payment    idle
 /// ```
-pub fn diagram(saga: &SagaView) -> String {
+pub fn diagram(saga: &SagaView) -> Text {
     let mut lines = vec![format!(
         "{}  {} v{}  {}",
         saga.id, saga.name, saga.version, saga.status
@@ -79,7 +79,7 @@ pub fn diagram(saga: &SagaView) -> String {
             lines.push(format!("{bracket} {line}"));
         }
     }
-    lines.join("\n")
+    Text::from_iter(lines)
 }
 
 fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
@@ -207,7 +207,7 @@ pub fn definition_json(definition: &SagaDefinition) -> Value {
     fields!(definition => name, version, created_ts).with("definition", document)
 }
 
-pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
+pub fn definitions_table(definitions: &[SagaDefinition]) -> Text {
     let mut table = output::table(&["SAGA", "VERSION", "CREATED_TS"]);
     for definition in definitions {
         table.add_row([
@@ -216,12 +216,12 @@ pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
             definition.created_ts.to_string(),
         ]);
     }
-    table.to_string()
+    table.into()
 }
 
 /// Returns one line for each step of a definition.
-pub fn outline(definition: &Definition) -> String {
-    definition.steps().iter().map(outline_line).join("\n")
+pub fn outline(definition: &Definition) -> Text {
+    definition.steps().iter().map(outline_line).collect()
 }
 
 fn outline_line(step: &StepDefinition) -> String {

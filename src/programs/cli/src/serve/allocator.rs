@@ -57,9 +57,9 @@ pub fn restart_with_settings(memory_mib: Option<u64>) {
         return;
     }
     let error = restart(&settings);
-    eprintln!(
+    crate::output::note(format!(
         "warning: can't configure the allocators ({error}); the node may use more memory than --memory-mib"
-    );
+    ));
 }
 
 /// Replaces the process with the same command and additional variables. Returns only if this fails.

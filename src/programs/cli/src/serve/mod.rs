@@ -452,10 +452,15 @@ pub fn memory_mib(args: &Args) -> Option<u64> {
 fn read_file(path: &Path) -> Result<Args> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
     toml::from_str(&text).map_err(|error| {
+        // toml's own description has several lines.
+        let before = error.span().and_then(|span| text.get(..span.start));
+        let number = before.unwrap_or_default().matches('\n').count();
         Error::invalid(format!(
-            "{} is not a valid configuration: {}",
+            "{} is not a valid configuration: line {} (`{}`): {}",
             path.display(),
-            error.to_string().trim_end()
+            number + 1,
+            text.lines().nth(number).unwrap_or_default(),
+            error.message().trim_end()
         ))
     })
 }

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
+use crate::output::Text;
 use crate::{input, output, progress, serve};
 use kvorum_client::sink::{ClusterTarget, Difference, SinkBuilder, Target};
 use kvorum_client::{Client, Credentials, SubscribeOptions};
@@ -204,22 +205,25 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
     let result = builder.verify().await?;
     drop(spinner);
 
-    let mut text = String::new();
+    let mut text = Text::default();
     let mut examples = Vec::<Value>::new();
     for (key, difference) in &result.examples {
-        text += &format!("{}\t{}\n", difference.name(), output::key(key, context.hex));
+        text.push(Text::columns([
+            difference.name(),
+            &output::key(key, context.hex),
+        ]));
         examples.push(objects::key(key, context.hex).with("difference", difference.name()));
     }
-    text += &format!(
+    text.push(format!(
         "keys at {}: {} equal, {} different",
         result.ts, result.equal, result.differences
-    );
+    ));
     let is_missing = |(_, difference): &(_, Difference)| *difference == Difference::Missing;
     if !result.examples.iter().all(is_missing) {
-        text += "\nOthers may have written the extra or changed rows, and the target may be their only copy: see \
-                 docs/guides/sinks.md#rows-of-others.";
+        text.push("Others may have written the extra or changed rows, and the target may be their only copy: see \
+                 docs/guides/sinks.md#rows-of-others.");
     } else if result.differences > 0 {
-        text += "\nTo copy all rows again, run the sink with --rebuild.";
+        text.push("To copy all rows again, run the sink with --rebuild.");
     }
     let json = json!({ "ts": result.ts.0, "examples": examples })
         .and(objects::fields!(result => equal, differences));

@@ -1,14 +1,12 @@
 //! Prints the results of a script.
 
-use std::io::Write;
-
 use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
-use crate::output::{self, OutputFormat, row_line};
+use crate::output::{self, BufferedOutput, OutputFormat, row_line};
 use kvorum_client::{CommitResult, Row};
 use kvorum_types::Record;
 
@@ -31,15 +29,17 @@ pub fn print_results(
             .collect();
         let object = json!({ "committed": true, "attempts": attempts, "results": results });
         let ts_name = if has_writes { "commit_ts" } else { "read_ts" };
-        writeln!(out, "{}", object.with(ts_name, commit_ts.0))?;
+        out.print(object.with(ts_name, commit_ts.0))?;
     } else {
         for statement in statements {
             print_statement(&mut out, statement, context.hex)?;
         }
         match (has_writes, attempts) {
-            (false, _) => writeln!(out, "read at {commit_ts}")?,
-            (true, 1) => writeln!(out, "committed at {commit_ts}")?,
-            (true, _) => writeln!(out, "committed at {commit_ts} after {attempts} attempts")?,
+            (false, _) => out.print(format!("read at {commit_ts}"))?,
+            (true, 1) => out.print(format!("committed at {commit_ts}"))?,
+            (true, _) => out.print(format!(
+                "committed at {commit_ts} after {attempts} attempts"
+            ))?,
         }
     }
     out.flush()?;
@@ -77,20 +77,20 @@ pub fn print_failed_expectation(
 }
 
 fn print_statement(
-    out: &mut impl Write,
+    out: &mut BufferedOutput,
     statement: &StatementResult,
     hex: bool,
 ) -> std::io::Result<()> {
     match statement {
         StatementResult::Get { key, record, .. } => match record {
-            Some(record) => writeln!(out, "{}", row_line(key, record, false, hex)),
-            None => writeln!(out, "key not found: {}", output::key(key, hex)),
+            Some(record) => out.print(row_line(key, record, false, hex)),
+            None => out.print(format!("key not found: {}", output::key(key, hex))),
         },
         StatementResult::Scan {
             rows, keys_only, ..
-        } => rows.iter().try_for_each(|row| {
-            writeln!(out, "{}", row_line(&row.key, &row.record, *keys_only, hex))
-        }),
+        } => rows
+            .iter()
+            .try_for_each(|row| out.print(row_line(&row.key, &row.record, *keys_only, hex))),
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, cells, or_dash, print_line};
+use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
 use kvorum_client::{Client, Cursor};
 use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_types::{Error, Result};
@@ -128,7 +128,7 @@ async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Result<()
         .await
 }
 
-fn table(consumers: &[LaggingConsumer]) -> String {
+fn table(consumers: &[LaggingConsumer]) -> Text {
     let mut table = output::table(&[
         "CONSUMER",
         "EPOCH",
@@ -159,22 +159,22 @@ fn table(consumers: &[LaggingConsumer]) -> String {
             state
         ]);
     }
-    let mut text = table.to_string();
-    text.extend(consumers.iter().filter_map(sink_lines));
+    let mut text = Text::from(table);
+    for lines in consumers.iter().filter_map(sink_lines) {
+        text.paragraph(lines);
+    }
     text
 }
 
-fn sink_lines(consumer: &LaggingConsumer) -> Option<String> {
+fn sink_lines(consumer: &LaggingConsumer) -> Option<Text> {
     let sink = consumer.record.sink.as_ref()?;
-    let target = sink.target.replace(char::is_control, " ");
-    let error = sink.error.replace(char::is_control, " ");
-    Some(format!(
-        "\n\nsink {}\n  target:        {target}\n  snapshot rows: {}\n  dead letters:  {}\n  last error:    {}",
-        consumer.record.name,
-        sink.snapshot_rows,
-        sink.dead_letters,
-        output::dash(&error)
-    ))
+    Some(Text::from_iter([
+        format!("sink {}", consumer.record.name),
+        format!("  target:        {}", sink.target),
+        format!("  snapshot rows: {}", sink.snapshot_rows),
+        format!("  dead letters:  {}", sink.dead_letters),
+        format!("  last error:    {}", output::dash(&sink.error)),
+    ]))
 }
 
 fn as_json(consumer: &LaggingConsumer) -> Value {

@@ -148,7 +148,10 @@ impl Exec<'_> {
         command.env("KVORUM_COMMIT_TS", input.commit_ts.to_string());
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            let line = format!("{}\n", input.object);
+            let line = format!(
+                "{}\n",
+                kvorum_types::escape_controls(&input.object.to_string())
+            );
             match stdin.write_all(line.as_bytes()).await {
                 // The command may exit without reading its input, so a broken pipe is not an error.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),

@@ -13,9 +13,6 @@ mod exec;
 mod print;
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::AsFd;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -29,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
+use crate::output::BufferedOutput;
 use crate::watch::consumer::AckToken;
 use crate::{input, output, serve};
 use exec::Exec;
@@ -207,7 +205,7 @@ impl Args {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let options = args.options(context.hex)?;
-    let output = stdout_type();
+    let output = stdout_type()?;
     let is_pipe = matches!(output, FileType::Fifo | FileType::Socket);
     args.check_ack_mode(is_pipe)?;
     let client = context.client().await?;
@@ -287,10 +285,11 @@ async fn open(
     Ok(consumer)
 }
 
-fn stdout_type() -> FileType {
-    rustix::fs::fstat(io::stdout()).map_or(FileType::Unknown, |stat| {
+fn stdout_type() -> std::io::Result<FileType> {
+    let stat = rustix::fs::fstat(output::stdout_file()?);
+    Ok(stat.map_or(FileType::Unknown, |stat| {
         FileType::from_raw_mode(stat.st_mode)
-    })
+    }))
 }
 
 /// Detects that the reader of standard output has closed the pipe, even while there is nothing to print.
@@ -304,7 +303,7 @@ impl PipeReader {
         // `from_owned_fd` would switch standard output to non-blocking mode, and writes could then fail. The
         // unchecked function is sufficient here, because this descriptor is never used to write, only to
         // detect that the pipe is closed.
-        let descriptor = io::stdout().as_fd().try_clone_to_owned()?;
+        let descriptor = output::stdout_file()?.into();
         let sender = pipe::Sender::from_owned_fd_unchecked(descriptor)?;
         Ok(Self(Some(sender)))
     }
@@ -489,7 +488,7 @@ impl Watcher<'_> {
     /// command had succeeded.
     async fn deliver(
         &mut self,
-        out: &mut impl Write,
+        out: &mut BufferedOutput,
         delivery: &Delivery,
         stop: &CancellationToken,
     ) -> Result<bool, CliError> {
@@ -528,7 +527,7 @@ impl Watcher<'_> {
 
     /// Acknowledges the events that were printed, or for which the command succeeded. With `--ack manual`,
     /// acknowledges no events, but moves the position of an idle consumer forward.
-    async fn acknowledge(&mut self, out: &mut impl Write) -> Result<(), CliError> {
+    async fn acknowledge(&mut self, out: &mut BufferedOutput) -> Result<(), CliError> {
         out.flush()?;
         let (Some(consumer), Some(cursor)) = (&self.consumer, self.pending_ack.take()) else {
             return Ok(());
@@ -543,7 +542,7 @@ impl Watcher<'_> {
         if self.is_file && prints_events {
             // Sync the file first. Otherwise, a power failure could lose lines whose events have been
             // acknowledged.
-            File::from(io::stdout().as_fd().try_clone_to_owned()?).sync_data()?;
+            output::stdout_file()?.sync_data()?;
         }
         match consumer.acknowledge(&cursor).await {
             // Continue: the next acknowledgement also acknowledges these events.

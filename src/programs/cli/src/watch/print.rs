@@ -1,11 +1,11 @@
 //! Formats the events of `kvorum watch`.
 
-use std::io::{self, Write};
+use std::io;
 
 use serde_json::{Value, json};
 
 use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, OutputFormat};
+use crate::output::{self, BufferedOutput, OutputFormat, Text, cells};
 use crate::watch::consumer::AckToken;
 use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row};
 use kvorum_sinks::Envelope;
@@ -48,7 +48,7 @@ impl Printer {
     /// Prints an event if [`prints`](Self::prints) returns true for it.
     pub fn print(
         &self,
-        out: &mut impl Write,
+        out: &mut BufferedOutput,
         delivery: &Delivery,
         tokens: Option<&AckTokens>,
     ) -> io::Result<()> {
@@ -62,7 +62,7 @@ impl Printer {
             for (position, document) in documents.into_iter().enumerate() {
                 let is_last = position + 1 == count;
                 let ack = tokens.map(|tokens| tokens.for_line(is_last));
-                writeln!(out, "{}", document.with_some("ack", ack))?;
+                out.print(document.with_some("ack", ack))?;
             }
             return Ok(());
         }
@@ -74,62 +74,56 @@ impl Printer {
                     .json(&delivery.event)
                     .with("cursor", delivery.cursor().to_string())
                     .with_some("ack", ack);
-                writeln!(out, "{object}")
+                out.print(object)
             }
-            OutputFormat::Text => self.text(out, &delivery.event, tokens),
+            OutputFormat::Text => out.print(self.text(&delivery.event, tokens)),
         }
     }
 
-    fn text(
-        &self,
-        out: &mut impl Write,
-        event: &ChangeEvent,
-        tokens: Option<&AckTokens>,
-    ) -> io::Result<()> {
-        let bytes = |bytes: &[u8]| output::line_bytes(bytes, self.hex);
-        let first_column = |is_last| match tokens {
-            Some(tokens) => tokens.for_line(is_last) + "\t",
-            None => String::new(),
+    fn text(&self, event: &ChangeEvent, tokens: Option<&AckTokens>) -> Text {
+        let line = |is_last, columns: &[String]| {
+            let ack = tokens.map(|tokens| tokens.for_line(is_last));
+            Text::columns(ack.iter().chain(columns))
         };
-
         match event {
-            ChangeEvent::Row(row) => {
-                let line = output::row_line(&row.key, &row.record, false, self.hex);
-                writeln!(
-                    out,
-                    "{}{}\trow\t{line}",
-                    first_column(true),
-                    row.record.commit_ts
-                )?;
+            ChangeEvent::Row(Row { key, record }) => {
+                let key = output::key(key, self.hex);
+                let value = output::line_bytes(&record.value, self.hex);
+                line(true, &cells![record.commit_ts, "row", key, value])
             }
-            ChangeEvent::Progress(ts) => writeln!(out, "{}{ts}\tprogress", first_column(true))?,
-            ChangeEvent::Changes(changes) => {
-                for (position, change) in changes.changes.iter().enumerate() {
-                    let ack = first_column(position + 1 == changes.changes.len());
-                    let ts = changes.commit_ts;
+            ChangeEvent::Progress(ts) => line(true, &cells![ts, "progress"]),
+            ChangeEvent::Changes(Changes { commit_ts, changes }) => {
+                let mut text = Text::default();
+                for (position, change) in changes.iter().enumerate() {
+                    let kind = if change.value.is_some() {
+                        "put"
+                    } else {
+                        "delete"
+                    };
                     let key = output::key(&change.key, self.hex);
-                    let before = self.text_before(&change.before);
-                    match &change.value {
-                        Some(value) => {
-                            writeln!(out, "{ack}{ts}\tput\t{key}\t{}{before}", bytes(value))?
-                        }
-                        None => writeln!(out, "{ack}{ts}\tdelete\t{key}{before}")?,
-                    }
+                    let mut columns = vec![commit_ts.to_string(), kind.to_owned(), key];
+                    columns.extend(
+                        change
+                            .value
+                            .iter()
+                            .map(|value| output::line_bytes(value, self.hex)),
+                    );
+                    columns.extend(self.text_before(&change.before));
+                    text.push(line(position + 1 == changes.len(), &columns));
                 }
+                text
             }
         }
-        Ok(())
     }
 
-    fn text_before(&self, before: &BeforeImage) -> String {
-        match before {
-            BeforeImage::NotRequested => String::new(),
-            BeforeImage::Absent => "\tbefore: absent".to_owned(),
-            BeforeImage::Value(value) => {
-                format!("\tbefore: {}", output::line_bytes(value, self.hex))
-            }
-            BeforeImage::TooLarge => "\tbefore: (too large)".to_owned(),
-        }
+    fn text_before(&self, before: &BeforeImage) -> Option<String> {
+        let value = match before {
+            BeforeImage::NotRequested => return None,
+            BeforeImage::Absent => "absent".to_owned(),
+            BeforeImage::Value(value) => output::line_bytes(value, self.hex),
+            BeforeImage::TooLarge => "(too large)".to_owned(),
+        };
+        Some(format!("before: {value}"))
     }
 
     fn json(&self, event: &ChangeEvent) -> Value {
@@ -215,15 +209,12 @@ mod tests {
             progress: false,
             envelope: None,
         };
-        let mut out = Vec::new();
-        printer
-            .text(&mut out, &ChangeEvent::Changes(changes), Some(&tokens))
-            .expect("printed");
+        let text = printer.text(&ChangeEvent::Changes(changes), Some(&tokens));
         let before = &tokens.before;
         let after = &tokens.after;
         assert_eq!(
-            String::from_utf8(out).expect("text"),
-            format!("{before}\t2\tput\ta\tv\n{before}\t2\tput\tb\tv\n{after}\t2\tput\tc\tv\n")
+            text.lines().join("\n"),
+            format!("{before}\t2\tput\ta\tv\n{before}\t2\tput\tb\tv\n{after}\t2\tput\tc\tv")
         );
     }
 }

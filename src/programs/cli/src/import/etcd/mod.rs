@@ -291,10 +291,13 @@ impl EtcdImport<'_> {
                     }
                 },
             }
-            status.set_message(format!(
-                "{} changes, up to revision {}",
-                self.stats.changes, self.revision
-            ));
+            progress::set_message(
+                &status,
+                format!(
+                    "{} changes, up to revision {}",
+                    self.stats.changes, self.revision
+                ),
+            );
         }
 
         // Clients take over the leases next, so give them as much time as possible.

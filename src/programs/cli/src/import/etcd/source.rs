@@ -25,7 +25,8 @@ pub enum EtcdSource {
 
 impl EtcdSource {
     pub fn open_file(path: &Path) -> Result<Self> {
-        let bar = progress::bar(Some(1), progress::Unit::Bytes).with_message("verifying");
+        let bar = progress::bar(Some(1), progress::Unit::Bytes);
+        progress::set_message(&bar, "verifying");
         let opened = EtcdSnapshotFile::open(path, &|done_bytes, total_bytes| {
             bar.set_length(total_bytes);
             bar.set_position(done_bytes);
@@ -112,7 +113,7 @@ impl EtcdSource {
         let mut next = Some(Bytes::new());
         let status = progress::spinner(String::new());
         while let Some(from) = next {
-            status.set_message(format!("checked {keys} keys"));
+            progress::set_message(&status, format!("checked {keys} keys"));
             let page = self.page(&from, 0).await?;
             keys += page.rows.len() as u64;
             next = page.next;
@@ -131,8 +132,8 @@ impl EtcdSource {
         match rejected {
             0 => Ok(keys),
             _ => Err(Error::invalid(format!(
-                "{rejected} of {keys} keys can't be imported:\n  {}",
-                problems.join("\n  ")
+                "{rejected} of {keys} keys can't be imported: {}",
+                problems.join("; ")
             ))),
         }
     }
