@@ -452,6 +452,7 @@ impl MultiRaft {
         self.env.transport.closing.cancel();
 
         let flushing = self.env.run_blocking("flushing the store", |env| {
+            env.transport.identity.version.close();
             env.writer.stop();
             env.save_marks();
             env.engine.flush()

@@ -5,7 +5,7 @@
 
 use parking_lot::Mutex;
 
-use kvorum_types::{ClusterVersion, Result, SupportedVersions};
+use kvorum_types::{ClusterVersion, Error, Result, SupportedVersions};
 
 type StoreVersion = Box<dyn Fn(ClusterVersion) -> Result<()> + Send>;
 
@@ -13,8 +13,8 @@ type StoreVersion = Box<dyn Fn(ClusterVersion) -> Result<()> + Send>;
 pub struct StoredVersion {
     supported: SupportedVersions,
     stored: Mutex<ClusterVersion>,
-    /// Locked while a version is synced. `stored` is not, so readers never wait for the disk.
-    store: Mutex<StoreVersion>,
+    /// Locked while a version is synced. `stored` is not, so readers never wait for the disk. `None` after `close`.
+    store: Mutex<Option<StoreVersion>>,
 }
 
 impl StoredVersion {
@@ -27,7 +27,7 @@ impl StoredVersion {
         Self {
             supported,
             stored: Mutex::new(stored),
-            store: Mutex::new(Box::new(store)),
+            store: Mutex::new(Some(Box::new(store))),
         }
     }
 
@@ -54,9 +54,31 @@ impl StoredVersion {
         self.supported.check("this node", "the cluster", version)?;
         let store = self.store.lock();
         if version > self.get() {
+            let store = store
+                .as_ref()
+                .ok_or_else(|| Error::unavailable("the node is stopping"))?;
             store(version)?;
             *self.stored.lock() = version;
         }
         Ok(())
+    }
+
+    /// Waits for a running [`raise`](Self::raise), and refuses later ones. The data directory may then be deleted, or opened again.
+    pub(crate) fn close(&self) {
+        *self.store.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_written_after_a_close() {
+        let write = |_| panic!("the directory may be gone");
+        let version = StoredVersion::new(ClusterVersion::OLDEST, SupportedVersions::ALL, write);
+        version.close();
+        assert!(version.raise(ClusterVersion::NEWEST).is_err());
+        assert_eq!(version.get(), ClusterVersion::OLDEST);
     }
 }
