@@ -427,6 +427,10 @@ pub(super) fn scan_page_examining(
                 // Once a lock has been found, the caller must read the page again. The remaining rows are
                 // therefore only counted, and not returned.
                 if locks.is_empty() {
+                    // A page with a second row is likely to become full.
+                    if page.rows.len() == 1 && budget.max_rows <= MAX_SHORT_PAGE_ROWS {
+                        page.rows.reserve_exact(budget.max_rows - 1);
+                    }
                     page.rows.push((key, record));
                     skipped = None;
                     continue;

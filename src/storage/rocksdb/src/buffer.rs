@@ -38,8 +38,9 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::options;
+use super::row_copier::RowCopier;
 use kvorum_rows::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
-use kvorum_rows::engine::{Family, RowSegment};
+use kvorum_rows::engine::{Family, ReadTier, RowSegment};
 use kvorum_types::{Direction, KeyRange};
 
 const FAMILIES: usize = Family::ALL.len();
@@ -51,6 +52,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// Once an index is built, a scan holds its lock for at most this many keys at a time. A scan that ends early wastes the
 /// rest of its step.
 const MAX_SCAN_STEP: usize = 32;
+const CACHE_LINE_BYTES: usize = 64;
+/// After this many lines of a row, the CPU loads the further ones by itself.
+const PRELOADED_LINES: usize = 3;
 
 /// The number of segments in each lane of a buffer. Reads ignore later segments.
 pub(super) type BufferPosition = [usize; LANES];
@@ -105,8 +109,13 @@ struct IndexedRow {
 const NO_PREVIOUS: u32 = u32::MAX;
 
 impl IndexedRow {
+    /// Returns this row and the rest of its segment.
+    fn encoded(self, segments: &[Bytes]) -> &[u8] {
+        &segments[self.segment as usize][self.offset as usize..]
+    }
+
     fn read(self, segments: &[Bytes]) -> RowWrite<'_> {
-        let mut rest = EncodedRows(&segments[self.segment as usize][self.offset as usize..]);
+        let mut rest = EncodedRows(self.encoded(segments));
         rest.next().expect("only complete rows are indexed")
     }
 
@@ -209,7 +218,7 @@ impl WriteBuffer {
             return None;
         }
         let index = self.index(lane, end[lane], IndexUse::Get);
-        let write = index.visible(key, end[lane])?;
+        let write = index.visible(key, index.hash(key), end[lane])?;
         Some(write.value.map(Bytes::copy_from_slice))
     }
 
@@ -220,6 +229,7 @@ impl WriteBuffer {
         lane: usize,
         range: &KeyRange,
         direction: Direction,
+        tier: ReadTier,
     ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
         let end = end[lane];
         let mut remaining = RemainingKeys {
@@ -236,9 +246,10 @@ impl WriteBuffer {
         });
 
         // Callers may keep the rows for a long time, so they must not refer to a segment.
+        let mut values = RowCopier::new(tier);
         steps
             .flatten()
-            .map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
+            .map(move |(key, value)| (key, value.map(|value| values.copy(&value))))
     }
 
     /// Returns the index of a lane. First adds the missing segments if it has fewer than `end`, and for a scan, sorts its
@@ -338,9 +349,24 @@ impl BufferIndex {
         }
     }
 
+    /// Loads the last writes with these hashes into the CPU's cache. Finding one write takes three misses in a row. Each
+    /// of these short loops lets the CPU wait for many misses at once.
+    fn load_into_cache(&self, hashes: &[u32]) {
+        let find = |hash: &u32| self.latest.find(widen(*hash), |other| other.hash == *hash);
+        let writes: Vec<&LatestWrite> = hashes.iter().filter_map(find).collect();
+        let rows: Vec<&[u8]> = writes
+            .iter()
+            .map(|write| write.row.encoded(&self.segments))
+            .collect();
+        for row in rows {
+            for first_byte in row.iter().step_by(CACHE_LINE_BYTES).take(PRELOADED_LINES) {
+                std::hint::black_box(*first_byte);
+            }
+        }
+    }
+
     /// Finds the last write of a key in the first `end` segments.
-    fn visible(&self, key: &[u8], end: usize) -> Option<VisibleWrite<'_>> {
-        let hash = self.hash(key);
+    fn visible(&self, key: &[u8], hash: u32, end: usize) -> Option<VisibleWrite<'_>> {
         let has_key = |other: &LatestWrite| other.has_key(hash, key, &self.segments);
         let mut row = self.latest.find(widen(hash), has_key)?.row;
 
@@ -377,9 +403,11 @@ impl BufferIndex {
         }
 
         // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
+        let hashes: Vec<u32> = keys.iter().map(|key| self.hash(key)).collect();
+        self.load_into_cache(&hashes);
         let mut writes = Vec::with_capacity(keys.len());
-        for key in keys {
-            if let Some(write) = self.visible(key, end) {
+        for (key, hash) in keys.into_iter().zip(hashes) {
+            if let Some(write) = self.visible(key, hash, end) {
                 writes.push((key, write));
             }
         }
@@ -451,8 +479,9 @@ mod tests {
         buffer.append(batch.to_segments().expect("no range is deleted"), &mut end);
         let scan = |first: usize, after: usize| {
             let range = KeyRange::new(keys[first], keys.get(after).copied().map(Bytes::from));
-            let rows = lanes_of(Family::Current, &range)
-                .flat_map(|lane| buffer.scan(&end, lane, &range, Direction::Forward));
+            let rows = lanes_of(Family::Current, &range).flat_map(|lane| {
+                buffer.scan(&end, lane, &range, Direction::Forward, ReadTier::Memory)
+            });
             assert_eq!(
                 rows.filter_map(|(_, value)| value).collect::<Vec<_>>(),
                 keys[first..after]

@@ -30,6 +30,7 @@ use super::block_cache::BlockCache;
 use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
+use super::row_copier::RowCopier;
 use super::verified_scan::{self, VerifiedRows};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_rows::engine::{
@@ -422,6 +423,8 @@ impl TableReader<'_> {
             rows,
             direction,
             has_begun: false,
+            keys: RowCopier::new(self.tier),
+            values: RowCopier::new(self.tier),
             pending: self.pending,
         })
     }
@@ -441,6 +444,8 @@ struct RocksRows<'a> {
     rows: Option<DBRawIteratorWithThreadMode<'a, DB>>,
     direction: Direction,
     has_begun: bool,
+    keys: RowCopier,
+    values: RowCopier,
     pending: PendingReads<'a>,
 }
 
@@ -458,10 +463,7 @@ impl Iterator for RocksRows<'_> {
         }
         self.has_begun = true;
         if let Some((key, value)) = rows.item() {
-            return Some(Ok((
-                Bytes::copy_from_slice(key),
-                Bytes::copy_from_slice(value),
-            )));
+            return Some(Ok((self.keys.copy(key), self.values.copy(value))));
         }
 
         // Only the status tells an error from the end of the range.

@@ -66,11 +66,12 @@ impl BufferPrefix {
         family: Family,
         range: &KeyRange,
         direction: Direction,
+        tier: ReadTier,
     ) -> RowIter<'a> {
         for lane in buffer::lanes_of(family, range) {
             let has_unwritten = self.end[lane] > self.written[lane];
             if has_unwritten {
-                let writes = self.buffer.scan(&self.end, lane, range, direction);
+                let writes = self.buffer.scan(&self.end, lane, range, direction, tier);
                 rows = merge_rows(rows, writes.map(Ok), direction);
             }
         }
@@ -522,11 +523,11 @@ impl View for BufferedView<'_> {
 
         // Put the rows that RocksDB lacks on top, the newest last.
         if let Some(frozen) = self.recent.pending() {
-            rows = frozen.scan_on_top(rows, family, range, direction);
+            rows = frozen.scan_on_top(rows, family, range, direction, self.reader.tier);
         }
         self.recent
             .active
-            .scan_on_top(rows, family, range, direction)
+            .scan_on_top(rows, family, range, direction, self.reader.tier)
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {
