@@ -114,7 +114,7 @@ impl EvaluationJob {
     fn run(self, tier: ReadTier) -> Result<Evaluation> {
         let state = self.replica.state();
         let timer = &self.replica.write_timer;
-        let batch = timer.measure(|| self.execute_commands(&state, tier))?;
+        let batch = timer.measure(tier, || self.execute_commands(&state, tier))?;
 
         metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
         kvorum_platform::count_work("rows_read", batch.read_rows as u64);

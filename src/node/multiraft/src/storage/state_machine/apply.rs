@@ -105,7 +105,9 @@ impl ReplicaStateMachine {
         } = chunk;
         if size_bytes < BLOCKING_BYTES && self.replica.engine.has_capacity() {
             let timer = &self.replica.write_timer;
-            let result = timer.measure(|| self.apply_chunk(&mut entries, ReadTier::Memory));
+            let result = timer.measure(ReadTier::Memory, || {
+                self.apply_chunk(&mut entries, ReadTier::Memory)
+            });
             let needs_disk = result.as_ref().is_err_and(is_not_cached);
             if !needs_disk {
                 return result;
@@ -115,7 +117,9 @@ impl ReplicaStateMachine {
         let machine = self.clone();
         let apply = move || {
             let timer = &machine.replica.write_timer;
-            timer.measure(|| machine.apply_chunk(&mut entries, ReadTier::Disk))
+            timer.measure(ReadTier::Disk, || {
+                machine.apply_chunk(&mut entries, ReadTier::Disk)
+            })
         };
         task::run_blocking("applying entries", apply).await
     }
