@@ -50,11 +50,11 @@ impl NativeClient {
 
     fn timestamp(&self) -> PyResult<NativeCall> {
         self.0
-            .spawn(|client| async move { Ok(client.timestamp().await?.0) })
+            .call(|client| async move { Ok(client.timestamp().await?.0) })
     }
 
     fn get(&self, key: Vec<u8>, at: Option<u64>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let record = match at {
                 Some(at) => client.snapshot(Timestamp(at)).get(&key).await?,
                 None => client.get(&key).await?,
@@ -64,7 +64,7 @@ impl NativeClient {
     }
 
     fn get_many(&self, keys: Vec<Vec<u8>>, at: Option<u64>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let records = match at {
                 Some(at) => {
                     client
@@ -80,7 +80,7 @@ impl NativeClient {
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
         let values = convert::parameters(values)?;
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let row = client.lookup(&index, values).await?;
             Ok(row.map(convert::row))
         })
@@ -88,7 +88,7 @@ impl NativeClient {
 
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
         self.0
-            .spawn(|client| async move { client.counter(key).await })
+            .call(|client| async move { client.counter(key).await })
     }
 
     fn scan(
@@ -105,7 +105,7 @@ impl NativeClient {
     }
 
     fn count(&self, range: RangeTuple) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             client
                 .count(convert::scan_options(range, false, None))
                 .await
@@ -119,7 +119,7 @@ impl NativeClient {
         lease: Option<u64>,
         expiry: convert::ExpiryTuple,
     ) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let commit_ts = match lease {
                 Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?,
                 None => {
@@ -132,7 +132,7 @@ impl NativeClient {
     }
 
     fn delete(&self, key: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let done = client.delete(key).await?;
             Ok((done.existed, done.commit_ts.0))
         })
@@ -156,7 +156,7 @@ impl NativeClient {
     }
 
     fn add(&self, key: Vec<u8>, delta: i64, expiry: convert::ExpiryTuple) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let expiry = convert::expiry(expiry);
             let done = client.add_with_expiry(key, delta, expiry).await?;
             Ok((done.value, done.commit_ts.0))
@@ -171,7 +171,7 @@ impl NativeClient {
         expiry: convert::ExpiryTuple,
     ) -> PyResult<NativeCall> {
         let expected = expected.map_or(Expect::Absent, |value| Expect::Value(value.into()));
-        self.0.spawn(|client| async move {
+        self.0.call(|client| async move {
             let done = match value {
                 Some(value) => {
                     client

@@ -130,6 +130,15 @@ impl ClientHandle {
         })
     }
 
+    /// Returns a [short operation](NativeCall::new) on a clone of the client.
+    pub fn call<R, F>(&self, work: impl FnOnce(Client) -> F) -> PyResult<NativeCall>
+    where
+        R: ToPython,
+        F: Future<Output = Result<R>> + Send + 'static,
+    {
+        self.with(|client| Ok(NativeCall::new(work(client.clone()))))
+    }
+
     /// Starts a task with a clone of the client.
     pub fn spawn<R, F>(&self, work: impl FnOnce(Client) -> F) -> PyResult<NativeCall>
     where

@@ -108,7 +108,7 @@ fn pause_thread() -> Option<mpsc::Sender<()>> {
 ///
 /// | | In the process that created the value | In a child process |
 /// | --- | --- | --- |
-/// | `get`, `with`, `spawn` | use the value | raise `RuntimeError` |
+/// | `get`, `with`, `call`, `spawn` | use the value | raise `RuntimeError` |
 /// | `inherited` | returns `None` | returns the value |
 /// | `drop` | drops the value | leaks the value |
 pub struct InRuntime<T> {
@@ -164,6 +164,16 @@ impl<T> InRuntime<T> {
             function(value)
         };
         result.map_err(exception)
+    }
+
+    /// Returns a [short operation](NativeCall::new) on a clone of the value.
+    pub fn call<R, F>(&self, work: impl FnOnce(T) -> F) -> PyResult<NativeCall>
+    where
+        T: Clone,
+        R: ToPython,
+        F: Future<Output = Result<R>> + Send + 'static,
+    {
+        self.with(|value| Ok(NativeCall::new(work(value.clone()))))
     }
 
     /// Starts a task with a clone of the value.

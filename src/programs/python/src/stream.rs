@@ -97,7 +97,7 @@ impl NativeStream {
     /// Waits for the next items. An empty list means that the stream has ended.
     fn next(&self, max_items: usize) -> PyResult<NativeCall> {
         let closed = self.closed.clone();
-        self.items.spawn(|items| async move {
+        self.items.call(|items| async move {
             let mut items = items.lock().await;
             closed
                 .run_until_cancelled(items.batch(max_items))

@@ -60,14 +60,14 @@ impl NativeTxn {
 #[pymethods]
 impl NativeTxn {
     fn get_many(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
-        self.0.spawn(|txn| async move {
+        self.0.call(|txn| async move {
             let records = txn.get_many(keys.clone()).await?;
             Ok(convert::records(keys, records))
         })
     }
 
     fn get_many_for_update(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
-        self.0.spawn(|txn| async move {
+        self.0.call(|txn| async move {
             let records = txn.get_many_for_update(keys.clone()).await?;
             Ok(convert::records(keys, records))
         })
@@ -76,11 +76,11 @@ impl NativeTxn {
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
         let values = convert::parameters(values)?;
         self.0
-            .spawn(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
+            .call(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
     }
 
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(|txn| async move { txn.counter(key).await })
+        self.0.call(|txn| async move { txn.counter(key).await })
     }
 
     fn scan(&self, range: RangeTuple, reverse: bool, limit: Option<u64>) -> PyResult<NativeStream> {
@@ -96,7 +96,7 @@ impl NativeTxn {
         limit: u64,
     ) -> PyResult<NativeCall> {
         let options = convert::scan_options(range, reverse, Some(limit));
-        self.0.spawn(|txn| async move {
+        self.0.call(|txn| async move {
             let rows = txn.scan_skip_locked(options).await?;
             Ok(rows.into_iter().map(convert::row).collect::<Vec<_>>())
         })

@@ -17,7 +17,7 @@ SIGNAL_INTERVAL_MS = 50
 
 
 def wait(call: Call[T]) -> T:
-    """Returns the result of the call. After an interruption, the call continues."""
+    """Returns the result of the call. After an interruption, the call can be waited for again."""
     while True:
         log_warnings()
         if (ready := _wait_once(call)) is not None:
