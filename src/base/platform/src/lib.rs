@@ -15,6 +15,7 @@ mod byte_semaphore;
 mod erased_box;
 #[cfg(feature = "server")]
 pub mod fs;
+mod future_set;
 mod keyed_locks;
 pub mod net;
 #[cfg(feature = "server")]
@@ -36,6 +37,7 @@ use futures::future::BoxFuture;
 pub use aligned_timer::AlignedTimer;
 pub use byte_semaphore::{BytePermit, ByteSemaphore};
 pub use erased_box::ErasedBox;
+pub use future_set::{FutureSet, run_concurrently};
 pub use keyed_locks::KeyedLocks;
 pub use thread::spawn_blocking;
 

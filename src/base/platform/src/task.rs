@@ -4,15 +4,16 @@
 //! output have the same type, so they share this code.
 
 use std::panic::AssertUnwindSafe;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::FutureSet;
 pub use crate::thread::spawn_blocking;
 use kvorum_types::{Error, Result};
 
@@ -22,8 +23,18 @@ const SHARED_TASK_IDLE_TIME: Duration = Duration::from_millis(500);
 /// Like [`tokio::spawn`].
 #[track_caller]
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    let future: BoxFuture<'static, T> = Box::pin(future);
-    tokio::spawn(future)
+    tokio::spawn(count_wake_ups(Box::pin(future)))
+}
+
+/// In a simulation, counts how often the task of a future runs.
+fn count_wake_ups<T: 'static>(mut future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    if crate::simulator().is_none() {
+        return future;
+    }
+    Box::pin(std::future::poll_fn(move |context| {
+        crate::count_work("wake_ups", 1);
+        future.poll_unpin(context)
+    }))
 }
 
 /// Runs background work on a thread for blocking work, without a limit. `what` names it, as in "syncing the store".
@@ -47,8 +58,20 @@ pub struct SharedTask(Mutex<Option<mpsc::UnboundedSender<BoxFuture<'static, ()>>
 impl SharedTask {
     /// Runs a future to its end, even if `self` is dropped meanwhile.
     pub fn run(&self, future: impl Future<Output = ()> + Send + 'static) {
-        // The panic hook reports a panic, and the other futures continue.
-        let mut future = AssertUnwindSafe(future).catch_unwind().map(drop).boxed();
+        self.add(contain_panic(future));
+    }
+
+    /// Like [`run`](Self::run), but the caller's task runs the future until it must wait. The caller must hold no lock.
+    pub fn run_eagerly(&self, future: impl Future<Output = ()> + Send + 'static) {
+        let mut future = contain_panic(future);
+        // The shared task polls the future again, which replaces this waker.
+        let mut context = Context::from_waker(Waker::noop());
+        if future.poll_unpin(&mut context).is_pending() {
+            self.add(future);
+        }
+    }
+
+    fn add(&self, mut future: BoxFuture<'static, ()>) {
         let mut running = self.0.lock();
         if let Some(sender) = &*running {
             let Err(refused) = sender.send(future) else {
@@ -65,11 +88,17 @@ impl SharedTask {
     }
 }
 
+/// The panic hook reports a panic, and the other futures of the task continue.
+fn contain_panic(future: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    AssertUnwindSafe(future).catch_unwind().map(drop).boxed()
+}
+
 async fn run_shared(
     first: BoxFuture<'static, ()>,
     mut added: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>,
 ) {
-    let mut running = FuturesUnordered::from_iter([first]);
+    let mut running = FutureSet::default();
+    running.push(first);
     loop {
         let is_idle = running.is_empty();
         tokio::select! {

@@ -11,6 +11,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use tokio::sync::watch;
 
 use crate::certificate::CertificateInfo;
+use crate::connector::{ALPN_DUPLEX, ALPN_HTTP2};
 use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error, unusable};
 use kvorum_types::{Error, Result};
 
@@ -22,7 +23,7 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub enum HttpVersion {
     /// HTTP/1.1.
     Http1,
-    /// HTTP/2, for gRPC.
+    /// HTTP/2 for gRPC, or a duplex connection.
     Http2,
     /// HTTP/2 if the client supports it, and HTTP/1.1 otherwise.
     Both,
@@ -232,8 +233,8 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         Arc::new(config)
     };
     let http1 = with_protocols(&[b"http/1.1"]);
-    let http2 = with_protocols(&[b"h2"]);
-    let both = with_protocols(&[b"h2", b"http/1.1"]);
+    let http2 = with_protocols(&[ALPN_DUPLEX, ALPN_HTTP2]);
+    let both = with_protocols(&[ALPN_HTTP2, b"http/1.1"]);
     Ok(ListenerConfigs {
         http1,
         http2,

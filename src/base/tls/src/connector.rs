@@ -21,6 +21,10 @@ use crate::resolver::Resolver;
 use kvorum_platform::net::TcpStream;
 use kvorum_types::{Error, ErrorCause, Result, error_chain};
 
+/// The names of protocols in the TLS handshake.
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_DUPLEX: &[u8] = b"kvorum/1";
+
 /// Opens gRPC connections. The default doesn't use TLS. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Connector {
@@ -84,12 +88,14 @@ impl Connector {
     /// See [`connection_error`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel> {
         let (_, channel) = self
-            .race(endpoint, &|channel| Box::pin(async { Ok(channel) }))
+            .race(endpoint, &|dial| {
+                Box::pin(async move { dial.channel().await })
+            })
             .await?;
         Ok(channel)
     }
 
-    /// Like [`connect`](Self::connect), but skips the addresses at which `call` fails or hangs, and returns its result.
+    /// Tries the addresses of a host, skips those at which `call` fails or hangs, and returns its result.
     /// Later connections try the successful address first.
     ///
     /// # Errors
@@ -115,7 +121,7 @@ impl Connector {
         Ok(addresses.len() > 1)
     }
 
-    /// Connects to the addresses of a host, and returns the first one at which `call` succeeds, with its result.
+    /// Tries the addresses of a host, and returns the first one at which `call` succeeds, with its result.
     async fn race<'a, T: 'a>(
         &self,
         endpoint: &Endpoint,
@@ -123,22 +129,14 @@ impl Connector {
     ) -> Result<(SocketAddr, T)> {
         let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
         for address in self.resolver.resolve(&authority(endpoint.uri())).await? {
-            attempts.push(Box::pin(async move {
-                let channel = self.connect_at(endpoint, address).await?;
-                Ok((address, call(channel).await?))
-            }));
+            let dial = Dial {
+                connector: self.clone(),
+                endpoint: endpoint.clone(),
+                address,
+            };
+            attempts.push(Box::pin(async move { Ok((address, call(dial).await?)) }));
         }
         first_success(attempts).await
-    }
-
-    fn connect_at<'a>(
-        &self,
-        endpoint: &'a Endpoint,
-        address: SocketAddr,
-    ) -> BoxFuture<'a, Result<Channel>> {
-        let connecting =
-            endpoint.connect_with_connector(tower::service_fn(dial(self.clone(), Some(address))));
-        Box::pin(async { connecting.await.map_err(|error| connection_error(&error)) })
     }
 
     /// Returns a channel that connects when it is first used.
@@ -157,10 +155,78 @@ impl Connector {
         }
         first_success(attempts).await
     }
+
+    /// Adds TLS to a new connection, if this connector uses it. `protocols` are offered with ALPN.
+    async fn secure(
+        &self,
+        stream: TcpStream,
+        uri: &Uri,
+        protocols: &[&[u8]],
+    ) -> io::Result<ClientSocket> {
+        stream.set_nodelay(true)?;
+        let Some(config) = &self.tls else {
+            return Ok(Either::Left(stream));
+        };
+
+        let host = uri.host().unwrap_or_default();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+            .map_err(io::Error::other)?;
+        if let Err(error) = config.reload() {
+            tracing::warn!(%error, "using the previous certificates");
+        }
+        let protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        let tls = TlsConnector::from(config.get());
+        let stream = tls.with_alpn(protocols).connect(name, stream).await?;
+        Ok(Either::Right(stream))
+    }
 }
 
-/// The first call on a new connection. It shows whether the address leads to a working node.
-type FirstCall<'c, 'a, T> = &'c (dyn Fn(Channel) -> BoxFuture<'a, Result<T>> + Sync);
+/// Connects to an address, and makes the first call. It shows whether the address leads to a working node.
+type FirstCall<'c, 'a, T> = &'c (dyn Fn(Dial) -> BoxFuture<'a, Result<T>> + Sync);
+
+/// A connection, with or without TLS.
+pub type ClientSocket = Either<TcpStream, TlsStream<TcpStream>>;
+
+/// Opens connections to one address of a host.
+pub struct Dial {
+    connector: Connector,
+    endpoint: Endpoint,
+    address: SocketAddr,
+}
+
+impl Dial {
+    /// Opens a gRPC connection.
+    ///
+    /// # Errors
+    ///
+    /// See [`connection_error`].
+    pub fn channel(&self) -> BoxFuture<'_, Result<Channel>> {
+        let dial = tower::service_fn(dial(self.connector.clone(), Some(self.address)));
+        let connecting = self.endpoint.connect_with_connector(dial);
+        Box::pin(async { connecting.await.map_err(|error| connection_error(&error)) })
+    }
+
+    /// Opens a socket for a duplex connection. Returns `None` if the TLS handshake shows that the server needs HTTP/2.
+    ///
+    /// # Errors
+    ///
+    /// See [`connection_error`].
+    pub async fn duplex_socket(&self) -> Result<Option<ClientSocket>> {
+        let connect = async {
+            let stream = TcpStream::connect(self.address).await?;
+            let protocols = [ALPN_DUPLEX, ALPN_HTTP2];
+            self.connector
+                .secure(stream, self.endpoint.uri(), &protocols)
+                .await
+        };
+        Ok(
+            match connect.await.map_err(|error| connection_error(&error))? {
+                Either::Right(tls) if tls.get_ref().1.alpn_protocol() != Some(ALPN_DUPLEX) => None,
+                socket => Some(socket),
+            },
+        )
+    }
+}
 
 fn authority(uri: &Uri) -> String {
     format!(
@@ -177,9 +243,7 @@ impl TlsFiles {
     ///
     /// `Invalid` if a file can't be read or used.
     pub fn client_config(&self) -> Result<ClientConfig> {
-        let mut config = client_config(self.parse(&self.read()?)?)?;
-        config.alpn_protocols.clear();
-        Ok(config)
+        client_config(self.parse(&self.read()?)?)
     }
 }
 
@@ -195,17 +259,13 @@ fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
             .with_client_auth_cert(own.chain.clone(), own.key.clone_key())
             .map_err(|error| own.rejected(error))?,
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
 
     // A resumed session would skip the check of the certificate, which may have expired.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-type PendingSocket = BoxFuture<
-    'static,
-    io::Result<TokioIo<CoalescingStream<Either<TcpStream, TlsStream<TcpStream>>>>>,
->;
+type PendingSocket = BoxFuture<'static, io::Result<TokioIo<CoalescingStream<ClientSocket>>>>;
 
 /// The first connection goes to `first`. When the channel reconnects, it looks the name up again.
 fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) -> PendingSocket {
@@ -213,7 +273,6 @@ fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) 
         let connector = connector.clone();
         let address = first.take();
         Box::pin(async move {
-            let host = uri.host().unwrap_or_default();
             let stream = match address {
                 Some(address) => TcpStream::connect(address).await?,
                 None => connector
@@ -221,20 +280,8 @@ fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) 
                     .await
                     .map_err(io::Error::other)?,
             };
-            stream.set_nodelay(true)?;
-            let Some(config) = connector.tls else {
-                return Ok(TokioIo::new(CoalescingStream::new(Either::Left(stream))));
-            };
-
-            let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
-                .map_err(io::Error::other)?;
-            if let Err(error) = config.reload() {
-                tracing::warn!(%error, "using the previous certificates");
-            }
-            let stream = TlsConnector::from(config.get())
-                .connect(name, stream)
-                .await?;
-            Ok(TokioIo::new(CoalescingStream::new(Either::Right(stream))))
+            let socket = connector.secure(stream, &uri, &[ALPN_HTTP2]).await?;
+            Ok(TokioIo::new(CoalescingStream::new(socket)))
         })
     }
 }

@@ -38,7 +38,7 @@ pub use {
     stream::{RemotePeer, ServerStream},
 };
 pub use {
-    connector::{Connector, connection_error},
+    connector::{ClientSocket, Connector, Dial, connection_error},
     files::{TlsFiles, provider},
     racing::first_success,
 };

@@ -8,7 +8,7 @@
 //! socket that the HTTP server uses. It shows all bytes to an `Http2Filter`.
 //!
 //! The *preface* is the first 24 bytes of an HTTP/2 connection. A connection is closed if they don't arrive in time, so
-//! that silent clients can't keep slots. With HTTP/1, any 24 bytes count.
+//! that silent clients can't keep slots. With HTTP/1 and duplex connections, any 24 bytes count.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -138,6 +139,8 @@ pub struct IncomingConnection {
     /// The deadline for receiving the HTTP/2 preface. `None` when the preface is complete.
     preface_deadline: Option<Pin<Box<Sleep>>>,
     filter: Http2Filter,
+    /// The bytes that [`is_duplex`](Self::is_duplex) has read ahead.
+    peeked: Bytes,
 }
 
 impl IncomingConnection {
@@ -147,7 +150,21 @@ impl IncomingConnection {
             slot,
             preface_deadline: Some(Box::pin(sleep(preface_timeout))),
             filter: Http2Filter::default(),
+            peeked: Bytes::new(),
         }
+    }
+
+    /// Whether the connection begins with the preface of a duplex connection. Consumes no data.
+    pub async fn is_duplex(&mut self) -> io::Result<bool> {
+        let expected = kvorum_duplex::PREFACE;
+        let mut start = Vec::with_capacity(expected.len());
+        while start.len() < expected.len() && expected.starts_with(&start) {
+            if self.read_buf(&mut start).await? == 0 {
+                break;
+            }
+        }
+        self.peeked = start.into();
+        Ok(self.peeked.starts_with(expected))
     }
 
     /// Creates the state that the calls of this connection share.
@@ -174,6 +191,12 @@ impl AsyncRead for IncomingConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.peeked.is_empty() {
+            let size_bytes = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&self.peeked.split_to(size_bytes));
+            return Poll::Ready(Ok(()));
+        }
+
         let before = buffer.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
             // There is no data. Until the preface is complete, also wait for its deadline.
@@ -208,7 +231,12 @@ impl AsyncWrite for IncomingConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        // The system call for a single slice is cheaper.
+        let stream = Pin::new(&mut self.stream);
+        let written = ready!(match slices {
+            [only] => stream.poll_write(context, only),
+            _ => stream.poll_write_vectored(context, slices),
+        });
 
         // Show the filter only the bytes that were written. It reports streams that the server resets as malformed.
         let mut rest_bytes = *written.as_ref().unwrap_or(&0);
@@ -305,7 +333,7 @@ impl WarningThrottle {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncWriteExt;
 
     use super::*;
 

@@ -1,9 +1,10 @@
-//! Serves the connections of a port with hyper.
+//! Serves the connections of a port: HTTP with hyper, and duplex connections.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -18,6 +19,7 @@ use crate::connection_info::CONNECTION_WINDOW_BYTES;
 use crate::connections::{self, ConnectionLimiter, IncomingConnection};
 use crate::layers::{self, PortHandler, PortService};
 use kvorum_platform::net::TcpListener;
+use kvorum_platform::task;
 use kvorum_tls::{Acceptor, HttpVersion};
 
 /// The default for [`PortSettings::stream_window_bytes`].
@@ -27,6 +29,8 @@ const MAX_HEADERS_BYTES: u32 = 16 * 1024;
 #[derive(Clone)]
 pub struct PortSettings {
     pub version: HttpVersion,
+    /// Whether the port also serves [duplex connections](kvorum_duplex).
+    pub accepts_duplex: bool,
     pub tls: Option<Acceptor>,
     /// Several ports can share one limit.
     pub slots: ConnectionLimiter,
@@ -45,6 +49,7 @@ impl PortSettings {
     pub fn new(tls: Option<Acceptor>, slots: ConnectionLimiter) -> Self {
         Self {
             version: HttpVersion::Http2,
+            accepts_duplex: false,
             tls,
             slots,
             max_streams: 16 * 1024,
@@ -106,13 +111,14 @@ pub fn serve(
         while let Some(connection) = stopping.run_until_cancelled(accept()).await {
             let service = layers::stack(handler.clone());
             let stopping = stopping.child_token();
-            open.spawn(serve_connection(
+            let served = serve_connection(
                 connection,
                 settings.clone(),
                 service,
                 stopping,
                 aborted.clone(),
-            ));
+            );
+            task::spawn(open.track_future(served));
         }
 
         // Refuse new connections while the calls in progress end.
@@ -123,23 +129,42 @@ pub fn serve(
 }
 
 async fn serve_connection(
-    stream: IncomingConnection,
+    mut stream: IncomingConnection,
     settings: PortSettings,
     service: impl PortService,
     stopping: CancellationToken,
     aborted: CancellationToken,
 ) {
     let connection = Arc::new(stream.info(settings.stream_window_bytes as usize));
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+    let call = move |request: Request<Body>| {
         let (http, body) = request.into_parts();
         let head = CallHead {
             http,
             connection: connection.clone(),
             deadline: None,
         };
-        service.clone().call((Box::new(head), Body::new(body)))
-    });
+        service.clone().call((Box::new(head), body))
+    };
 
+    if settings.accepts_duplex {
+        match stopping.run_until_cancelled(stream.is_duplex()).await {
+            Some(Ok(false)) => {}
+            Some(Ok(true)) => {
+                // The streaming calls end by themselves when the node stops.
+                let handle = move |request| call(request).map(|Ok(response)| response);
+                let served = Box::pin(kvorum_duplex::serve(stream, handle));
+                if let Some(Err(status)) = aborted.run_until_cancelled(served).await {
+                    tracing::debug!(reason = status.message(), "a duplex connection has ended");
+                }
+                return;
+            }
+            Some(Err(error)) => return tracing::debug!(%error, "a connection has failed"),
+            None => return,
+        }
+    }
+
+    let service =
+        hyper::service::service_fn(move |request: Request<Incoming>| call(request.map(Body::new)));
     let server = settings.server();
     let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
     let ended = tokio::select! {

@@ -53,6 +53,7 @@ pub fn serve(
         peers,
     };
     let settings = PortSettings {
+        accepts_duplex: true,
         max_streams: MAX_STREAMS,
         keep_alive: KEEP_ALIVE,
         ..settings.clone()

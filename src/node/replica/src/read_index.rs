@@ -28,10 +28,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
+use tokio::sync::{OnceCell, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::local_replicas::LocalReplicas;
@@ -39,7 +40,7 @@ use crate::peer_call::{CallKind, PeerCall};
 use crate::replica::Replica;
 use crate::timestamps::Allocation;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
-use kvorum_platform::task;
+use kvorum_platform::{FutureSet, task};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
@@ -294,26 +295,27 @@ async fn run_tier(
     mut queries: mpsc::UnboundedReceiver<PendingQuery>,
     slower: Option<QueryQueue>,
 ) {
-    let permits = Arc::new(Semaphore::new(tier.max_messages));
-    while let Some(first) = queries.recv().await {
-        // Wait for the permit before collecting the other queries. Queries that arrive during this wait are
-        // then sent in the same message.
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
-            return;
+    let (multiraft, slower) = (&multiraft, slower.as_ref());
+    let mut in_flight = FutureSet::default();
+    loop {
+        // Queries that arrive while the tier has its maximum of messages in flight are sent together.
+        let first = tokio::select! {
+            biased;
+            Some(()) = in_flight.next() => continue,
+            query = queries.recv(), if in_flight.len() < tier.max_messages => query,
         };
+        let Some(first) = first else { break };
+        // Let the requests that have already arrived join the message.
+        tokio::task::yield_now().await;
         let message = collect_message(first, &mut queries);
-        if message.is_empty() {
-            continue;
+        if !message.is_empty() {
+            in_flight.push(async move {
+                let replies = send(multiraft, leader, tier, &message).await;
+                deliver(message, replies, leader, slower);
+            });
         }
-
-        let multiraft = multiraft.clone();
-        let slower = slower.clone();
-        task::spawn(async move {
-            let replies = send(&multiraft, leader, tier, &message).await;
-            deliver(message, replies, leader, slower.as_ref());
-            drop(permit);
-        });
     }
+    in_flight.count().await;
 }
 
 /// Passes each reply to its read. A query that has timed out goes to the `slower` tier instead, if there is one.

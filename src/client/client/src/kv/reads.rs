@@ -1,11 +1,12 @@
 //! Reads of one or more keys, at every read level.
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
+use futures::StreamExt;
 use tokio::time::Instant;
 
 use crate::Client;
 use kvorum_load_balancer::ReadPolicy;
+use kvorum_platform::run_concurrently;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
@@ -291,15 +292,16 @@ impl MultiGet<'_> {
         let reading = self.client.connection.routing();
         let reads = self.plan_reads(groups, &reading);
 
-        let mut answers = stream::iter(reads)
+        let reads = reads
+            .into_iter()
             .map(|ShardRead { group, prefer }| async move {
                 let reading = ReadRouting { prefer, ..reading };
                 let answer = shared
                     .get_from_shard(keys, &group, at, reading, until)
                     .await;
                 (group, answer)
-            })
-            .buffer_unordered(SHARDS_AT_A_TIME);
+            });
+        let mut answers = run_concurrently(reads, SHARDS_AT_A_TIME);
         let mut left = Vec::new();
         while let Some((group, answer)) = answers.next().await {
             match answer? {

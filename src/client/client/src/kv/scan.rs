@@ -17,7 +17,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream};
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -178,8 +179,8 @@ pub struct Scan {
 enum ScanStage {
     /// No page has been requested yet.
     Ready(Box<ScanCursor>),
-    /// A page has been requested. It may already have arrived.
-    Fetching(AbortOnDropHandle<Result<FetchedPage>>),
+    /// A page has been requested. It may already have arrived. The lock is never taken: it only makes a scan `Sync`.
+    Fetching(Mutex<BoxFuture<'static, Result<FetchedPage>>>),
     /// The scan has ended. If the scan failed, this field contains the error until the stream returns it.
     Done(Option<Error>),
 }
@@ -362,10 +363,14 @@ impl Scan {
     fn accept(&mut self, page: FetchedPage) {
         self.at_ts = Some(page.at_ts);
         self.read_info = page.read_info;
-        self.rows.extend(page.rows);
+        assert!(
+            self.rows.is_empty(),
+            "a page is taken after the previous one"
+        );
+        self.rows = page.rows.into();
         self.ended_at_limit = page.ends_at_limit;
         self.stage = match page.left {
-            Some(left) if !page.ends_at_limit => ScanStage::Fetching(left.fetch()),
+            Some(left) if !page.ends_at_limit => ScanStage::Fetching(Mutex::new(left.prefetch())),
             _ => ScanStage::Done(None),
         };
     }
@@ -381,18 +386,14 @@ impl Stream for Scan {
             }
 
             match &mut self.stage {
+                // The caller waits for the first page anyway, so it needs no task.
                 ScanStage::Ready(cursor) => {
-                    self.stage = ScanStage::Fetching(cursor.clone().fetch())
+                    let page = kvorum_memory::inherit(cursor.clone().page());
+                    self.stage = ScanStage::Fetching(Mutex::new(page.boxed()));
                 }
-                ScanStage::Fetching(page) => match ready!(Pin::new(page).poll(cx)) {
-                    Ok(Ok(page)) => self.accept(page),
-                    Ok(Err(error)) => self.stage = ScanStage::Done(Some(error)),
-                    Err(stopped) => {
-                        let why = format!(
-                            "the task of the scan stopped: {stopped}; start the scan again"
-                        );
-                        self.stage = ScanStage::Done(Some(Error::unavailable(why)));
-                    }
+                ScanStage::Fetching(page) => match ready!(page.get_mut().poll_unpin(cx)) {
+                    Ok(page) => self.accept(page),
+                    Err(error) => self.stage = ScanStage::Done(Some(error)),
                 },
                 ScanStage::Done(error) => return Poll::Ready(error.take().map(Err)),
             }
@@ -401,8 +402,16 @@ impl Stream for Scan {
 }
 
 impl ScanCursor {
-    fn fetch(self: Box<Self>) -> AbortOnDropHandle<Result<FetchedPage>> {
-        AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(self.page())))
+    /// Fetches the next page in the background, while the caller consumes the previous one.
+    fn prefetch(self: Box<Self>) -> BoxFuture<'static, Result<FetchedPage>> {
+        let task = AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(self.page())));
+        Box::pin(async move {
+            task.await.map_err(|stopped| {
+                Error::unavailable(format!(
+                    "the task of the scan stopped: {stopped}; start the scan again"
+                ))
+            })?
+        })
     }
 
     /// Fetches the next page, and moves the cursor past it.

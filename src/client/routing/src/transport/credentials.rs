@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -70,6 +70,15 @@ impl BearerToken {
             ..self
         })
     }
+
+    pub(crate) fn add_to(&self, metadata: &mut MetadataMap) {
+        if let Some(header) = &self.header {
+            metadata.insert("authorization", header.clone());
+        }
+        if let Some(node) = &self.node {
+            metadata.insert(kvorum_protocol::relay::NODE_HEADER, node.clone());
+        }
+    }
 }
 
 impl Interceptor for BearerToken {
@@ -77,16 +86,7 @@ impl Interceptor for BearerToken {
         &mut self,
         mut request: tonic::Request<()>,
     ) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(header) = &self.header {
-            request
-                .metadata_mut()
-                .insert("authorization", header.clone());
-        }
-        if let Some(node) = &self.node {
-            request
-                .metadata_mut()
-                .insert(kvorum_protocol::relay::NODE_HEADER, node.clone());
-        }
+        self.add_to(request.metadata_mut());
         Ok(request)
     }
 }
@@ -109,8 +109,8 @@ impl TokenSource {
         }
     }
 
-    /// Returns the token. If necessary, first logs in over `channel`.
-    pub async fn get(&self, channel: &Channel) -> Result<BearerToken> {
+    /// Returns the token. If necessary, first logs in over `channel`, which is awaited only then.
+    pub async fn get(&self, channel: impl Future<Output = Result<Channel>>) -> Result<BearerToken> {
         let (user, password) = match &self.credentials {
             None => return Ok(BearerToken::default()),
             Some(Credentials::Token(token)) => return BearerToken::new(token, None),
@@ -123,7 +123,7 @@ impl TokenSource {
             return Ok(token.clone());
         }
 
-        let reply = AccessClient::new(channel.clone())
+        let reply = AccessClient::new(channel.await?)
             .login(v1::LoginRequest {
                 user,
                 password,

@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use super::credentials::{AuthenticatedChannel, BearerToken, Credentials, TokenSource};
 use super::link::{Dialer, Link, NodeAddress};
-use super::routes::{CONNECT_TIMEOUT, NodeCall, NodeRoutes, endpoint};
-use super::session::SessionLink;
+use super::routes::{CONNECT_TIMEOUT, NodeRoutes, endpoint};
+use super::session_link::SessionLink;
 use super::wrong_port;
 use kvorum_protocol::v1::{self, cluster_client::ClusterClient};
-use kvorum_tls::{Connector, TlsFiles};
+use kvorum_tls::{Connector, Dial, TlsFiles};
 use kvorum_types::{Error, NodeId, Result, limits};
 
 /// The default [`Dialer`], which connects over gRPC. Clones share their connections and their token.
@@ -146,26 +146,30 @@ impl GrpcDialer {
             .connect(&endpoint)
             .await
             .map_err(|error| no_connection(addr, &error))?;
-        let token = self.routes.tokens.get(&channel).await?;
+        let token = self.routes.tokens.get(future::ok(channel.clone())).await?;
         Ok((channel, token))
     }
 
     /// Asks a node for its status, directly or through a relay. Also returns the address that has worked.
     async fn find(&self, to: &NodeAddress) -> Result<(String, v1::GetStatusReply)> {
-        let (addr, status) = self
-            .routes
-            .reach(to, &|channel, token| self.get_status(channel, token))
-            .await?;
+        let get_status = |dial: Dial, token| {
+            async move { self.get_status(dial.channel().await?, token).await }.boxed()
+        };
+        let (addr, status) = self.routes.reach(to, &get_status).await?;
         self.reached_at.lock().insert(to.clone(), addr.clone());
         Ok((addr, status))
     }
 
     /// Makes a call at `addr`. The connection is kept for the next call only if this one succeeds. After a failure, the
     /// next call connects again, and may then find a working node at another IP address of the same host name.
-    async fn call_at<'a, T: Send + 'a>(&self, addr: &str, call: NodeCall<'_, 'a, T>) -> Result<T> {
+    async fn call_at<'a, T: Send + 'a>(
+        &self,
+        addr: &str,
+        call: &(dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync),
+    ) -> Result<T> {
         let start = |channel: Channel| -> BoxFuture<'_, Result<(T, Channel)>> {
             Box::pin(async move {
-                let token = self.routes.tokens.get(&channel).await?;
+                let token = self.routes.tokens.get(future::ok(channel.clone())).await?;
                 Ok((call(channel.clone(), token).await?, channel))
             })
         };
@@ -173,10 +177,11 @@ impl GrpcDialer {
         let result = match idle {
             Some(channel) => start(channel).await,
             None => {
-                self.routes
-                    .connector
-                    .connect_and(&endpoint(addr)?, &start)
-                    .await
+                let start = &start;
+                let connect =
+                    |dial: Dial| async move { start(dial.channel().await?).await }.boxed();
+                let connector = &self.routes.connector;
+                connector.connect_and(&endpoint(addr)?, &connect).await
             }
         };
         match result {

@@ -5,4 +5,5 @@ pub mod dialer;
 pub mod link;
 mod routes;
 mod session;
+mod session_link;
 pub mod wrong_port;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::credentials::{BearerToken, TokenSource};
 use super::link::NodeAddress;
-use kvorum_tls::{Connector, first_success};
+use kvorum_tls::{Connector, Dial, first_success};
 use kvorum_types::{Error, ErrorCause, ErrorKind, NodeId, Result};
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,14 +25,15 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_millis(1500);
 /// The time after which the connection is closed if a ping gets no reply.
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same limit for a duplex connection, on which the node sends heartbeats instead.
+pub const SILENCE_LIMIT: Duration = PING_INTERVAL.saturating_add(PING_TIMEOUT);
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// A node writes each frame of a large reply with its own system call. With HTTP/2's default of 16 KiB, a page needs 64.
 const MAX_FRAME_BYTES: u32 = 256 * 1024;
 
-/// The first call on a new connection.
-pub type NodeCall<'c, 'a, T> =
-    &'c (dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
+/// Opens a connection, and makes its first call.
+pub type NodeCall<'c, 'a, T> = &'c (dyn Fn(Dial, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
 
 /// Returns the addresses of a few nodes that can probably reach the given node, in the order in which to try them.
 pub type RelayFinder = Box<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
@@ -132,10 +133,10 @@ impl NodeRoutes {
         to: &NodeAddress,
         call: NodeCall<'_, 'a, T>,
     ) -> Result<T> {
-        let start = |channel| -> BoxFuture<'_, Result<T>> {
+        let start = |dial: Dial| -> BoxFuture<'_, Result<T>> {
             Box::pin(async move {
-                let token = self.tokens.get(&channel).await?.for_node(to)?;
-                call(channel, token).await
+                let token = self.tokens.get(dial.channel()).await?.for_node(to)?;
+                call(dial, token).await
             })
         };
         self.connector

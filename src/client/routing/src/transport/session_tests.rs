@@ -1,255 +1,213 @@
-//! Tests of a session's queue and of its sent calls. Most of the tests use no network, and take the role of
-//! the gRPC stream.
+//! Tests of a session's queue and of its sent calls. The session's task doesn't run unless a test says so, and its node
+//! returns each message unchanged.
 
 use bytes::Bytes;
-use futures::{StreamExt, poll};
+use futures::FutureExt;
+use tonic::codegen::http::{HeaderMap, Response};
 
 use super::*;
 
-type Outgoing = std::pin::Pin<Box<dyn Stream<Item = v1::SessionRequests> + Send>>;
-
-fn session() -> (Arc<GrpcSession>, Outgoing) {
-    let (queue, queued) = mpsc::channel(QUEUE_CALLS);
-    let calls = Arc::new(SentCalls::new());
-    let outgoing = Box::pin(messages(queued, Arc::clone(&calls)));
-    (
-        Arc::new(GrpcSession {
-            queue,
-            calls,
-            renew_at: None,
-            is_relayed: false,
-        }),
-        outgoing,
-    )
+struct Echo {
+    session: Arc<Session>,
+    messages: ReplyReader,
 }
 
-fn request(bytes: usize) -> Request {
+impl Echo {
+    async fn open() -> Self {
+        let (client, node) = tokio::io::duplex(1024);
+        tokio::spawn(kvorum_duplex::serve(node, async |request| {
+            Response::new(request.into_body())
+        }));
+        let call =
+            kvorum_duplex::begin(client, "/", &HeaderMap::new(), Duration::from_secs(60)).await;
+        let (writer, mut messages) = call.expect("begun");
+        messages.metadata().await.expect("accepted");
+        let session = Session::new(writer);
+        Self { session, messages }
+    }
+
+    fn start(&self, size_bytes: usize) -> PendingCall {
+        self.session.start(request(size_bytes))
+    }
+
+    /// Returns the next message that the session has sent without its task.
+    async fn received(&mut self) -> Vec<v1::SessionRequest> {
+        let message = self
+            .messages
+            .message::<v1::SessionRequests>(usize::MAX, || {});
+        message.await.expect("read").expect("open").requests
+    }
+
+    /// Like `received`, while the session's task sends.
+    async fn sent_by_task(&mut self) -> Vec<v1::SessionRequest> {
+        let session = Arc::clone(&self.session);
+        tokio::select! {
+            requests = self.received() => requests,
+            error = session.send_all() => panic!("{error}"),
+        }
+    }
+
+    fn answer(&self, calls: &[u64]) {
+        let reply = |call: &u64| v1::SessionReply {
+            call: *call,
+            reply: Some(timestamp(*call)),
+        };
+        let replies = calls.iter().map(reply).collect();
+        self.session.resolve(v1::SessionReplies { replies });
+    }
+
+    fn queued_and_waiting(&self) -> (usize, usize) {
+        let state = self.session.state.lock();
+        (state.queue.len(), state.waiting.len())
+    }
+}
+
+fn request(size_bytes: usize) -> Request {
     Request::Empty(v1::EmptyRequest {
-        payload: Bytes::from(vec![0; bytes]),
+        payload: Bytes::from(vec![0; size_bytes]),
     })
 }
 
-fn far() -> Instant {
-    Instant::now() + Duration::from_secs(60)
+fn timestamp(ts: u64) -> Reply {
+    Reply::Timestamp(v1::TimestampReply { ts })
 }
 
-/// Starts a call. The call is exempt from tokio's cooperative budget, which the many polls in these tests
-/// would exhaust.
-fn begin(
-    session: &GrpcSession,
-    bytes: usize,
-) -> std::pin::Pin<Box<impl Future<Output = Result<Reply, LinkError>>>> {
-    Box::pin(tokio::task::unconstrained(
-        session.call(Box::new(request(bytes)), far().into()),
-    ))
+fn far() -> AttemptDeadline {
+    (Instant::now() + Duration::from_secs(60)).into()
 }
 
-fn sent_calls(session: &GrpcSession) -> usize {
-    session
-        .calls
-        .replies_by_call
-        .lock()
-        .as_ref()
-        .map_or(0, HashMap::len)
+#[tokio::test]
+async fn a_lone_caller_needs_no_task_and_others_share_a_message() {
+    let mut echo = Echo::open().await;
+    for call in 1..=3 {
+        let _pending = echo.start(1);
+        assert_eq!(echo.received().await[0].call, call);
+        echo.answer(&[call]);
+    }
+
+    let _burst = [1, 1, 1].map(|size_bytes| echo.start(size_bytes));
+    assert_eq!(echo.received().await.len(), 1);
+    assert_eq!(echo.sent_by_task().await.len(), 2);
+    echo.answer(&[4]);
+    echo.answer(&[5, 6]);
+    let _next = [1, 1].map(|size_bytes| echo.start(size_bytes));
+    assert_eq!(echo.sent_by_task().await.len(), 2);
 }
 
-fn break_stream(session: &GrpcSession) {
-    drop(ReplyReader {
-        core: Weak::new(),
-        calls: Arc::clone(&session.calls),
-        reason: "it broke".into(),
-    });
+#[tokio::test]
+async fn the_task_finishes_a_large_message_of_a_lone_caller() {
+    let mut echo = Echo::open().await;
+    let _pending = echo.start(100_000);
+    assert_eq!(echo.sent_by_task().await[0].request, Some(request(100_000)));
 }
 
 #[tokio::test]
 async fn queued_calls_are_sent_in_messages_of_limited_size() {
-    let (session, mut outgoing) = session();
-    let mut small: Vec<_> = (0..200).map(|_| begin(&session, 1)).collect();
-    for call in &mut small {
-        assert!(poll!(call).is_pending());
+    let mut echo = Echo::open().await;
+    let _small: Vec<_> = (0..201).map(|_| echo.start(1)).collect();
+    for calls in [1, MESSAGE_CALLS, 200 - MESSAGE_CALLS] {
+        assert_eq!(echo.sent_by_task().await.len(), calls);
     }
-    let sizes = [outgoing.next().await, outgoing.next().await]
-        .map(|message| message.expect("open").requests.len());
-    assert_eq!(sizes, [MESSAGE_CALLS, 200 - MESSAGE_CALLS]);
-    let mut large: Vec<_> = (0..6).map(|_| begin(&session, 100 * 1024)).collect();
-    for call in &mut large {
-        assert!(poll!(call).is_pending());
-    }
-
-    let sizes = [outgoing.next().await, outgoing.next().await]
-        .map(|message| message.expect("open").requests.len());
-    assert_eq!(
-        sizes,
-        [3, 3],
-        "a message ends once it exceeds its size limit"
-    );
-}
-
-#[tokio::test]
-async fn callers_wait_while_the_queue_is_full() {
-    let (session, mut outgoing) = session();
-    let mut calls: Vec<_> = (0..=QUEUE_CALLS).map(|_| begin(&session, 1)).collect();
-    for call in &mut calls {
-        assert!(poll!(call).is_pending());
-    }
-    assert_eq!(session.queue.capacity(), 0);
-    let late = session
-        .call(Box::new(request(1)), Instant::now().into())
-        .await
-        .expect_err("no room");
-    assert!(matches!(late, LinkError::NotSent(_)), "{late}");
-    let mut sent = 0;
-    while sent < QUEUE_CALLS {
-        sent += outgoing.next().await.expect("open").requests.len();
-    }
-    for call in &mut calls {
-        assert!(poll!(call).is_pending());
-    }
-
-    let last = outgoing.next().await.expect("open").requests.len();
-    assert_eq!(
-        sent + last,
-        QUEUE_CALLS + 1,
-        "the last call got a place in the queue"
-    );
-}
-
-#[tokio::test]
-async fn calls_cancelled_in_the_queue_are_never_sent() {
-    let (session, mut outgoing) = session();
-    let late = session
-        .call(Box::new(request(1)), Instant::now().into())
-        .await
-        .expect_err("still in the queue");
-    assert!(matches!(late, LinkError::NotSent(_)), "{late}");
-    let mut dropped = begin(&session, 2);
-    assert!(poll!(&mut dropped).is_pending());
-    drop(dropped);
-    let mut kept = begin(&session, 3);
-    assert!(poll!(&mut kept).is_pending());
-    let message = outgoing.next().await.expect("open");
-    assert_eq!(
-        message
-            .requests
-            .iter()
-            .map(|sent| sent.request.clone())
-            .collect::<Vec<_>>(),
-        [Some(request(3))]
-    );
-    assert_eq!(sent_calls(&session), 1);
-}
-
-#[tokio::test]
-async fn calls_cancelled_after_sending_leave_nothing_behind() {
-    let (session, mut outgoing) = session();
-    let mut dropped = begin(&session, 1);
-    assert!(poll!(&mut dropped).is_pending());
-    let call = outgoing.next().await.expect("open").requests[0].call;
-    assert_eq!(sent_calls(&session), 1);
-    drop(dropped);
-    assert_eq!(sent_calls(&session), 0);
-    // A late reply is ignored.
-    session
-        .calls
-        .resolve(call, Some(Reply::Empty(v1::EmptyReply {})));
-}
-
-#[tokio::test]
-async fn sent_calls_have_an_unknown_outcome_at_their_deadline() {
-    let (session, mut outgoing) = session();
-    let call = session.call(
-        Box::new(request(1)),
-        (Instant::now() + Duration::from_millis(50)).into(),
-    );
-    let (result, _message) = tokio::join!(call, outgoing.next());
-    assert!(matches!(result, Err(LinkError::Unknown(_))), "{result:?}");
-    assert_eq!(sent_calls(&session), 0);
-}
-
-#[tokio::test]
-async fn when_the_stream_breaks_only_sent_calls_have_an_unknown_outcome() {
-    let (session, mut outgoing) = session();
-    let mut sent = begin(&session, 1);
-    assert!(poll!(&mut sent).is_pending());
-    outgoing.next().await.expect("open");
-    let mut queued = begin(&session, 1);
-    assert!(poll!(&mut queued).is_pending());
-    break_stream(&session);
-
-    // The second call was still in the queue when the stream broke, so it must not be sent now.
-    assert!(poll!(outgoing.next()).is_pending());
-    assert!(matches!(sent.await, Err(LinkError::Unknown(_))));
-    assert!(matches!(queued.await, Err(LinkError::NotSent(_))));
-    drop(outgoing);
-    assert!(matches!(
-        session.call(Box::new(request(1)), far().into()).await,
-        Err(LinkError::NotSent(_))
-    ));
-}
-
-#[tokio::test]
-async fn replies_may_arrive_in_any_order() {
-    let (session, mut outgoing) = session();
-    let mut calls: Vec<_> = (0..3).map(|_| begin(&session, 1)).collect();
-    for call in &mut calls {
-        assert!(poll!(call).is_pending());
-    }
-    let sent = outgoing.next().await.expect("open").requests;
-    for request in sent.iter().rev() {
-        let ts = v1::TimestampReply { ts: request.call };
-        session
-            .calls
-            .resolve(request.call, Some(Reply::Timestamp(ts)));
-    }
-
-    for (call, request) in calls.into_iter().zip(sent) {
+    let _large: Vec<_> = (0..6).map(|_| echo.start(100 * 1024)).collect();
+    for _ in 0..2 {
+        let requests = echo.sent_by_task().await;
         assert_eq!(
-            call.await,
-            Ok(Reply::Timestamp(v1::TimestampReply { ts: request.call }))
+            requests.len(),
+            3,
+            "a message ends once it exceeds its size limit"
         );
     }
 }
 
 #[tokio::test]
-async fn an_unknown_type_of_reply_means_an_unknown_outcome() {
-    let (session, mut outgoing) = session();
-    let mut call = begin(&session, 1);
-    assert!(poll!(&mut call).is_pending());
-    let sent = outgoing.next().await.expect("open").requests[0].call;
-    session.calls.resolve(sent, None);
-    assert!(matches!(call.await, Err(LinkError::Unknown(_))));
+async fn calls_stay_in_the_queue_while_the_socket_is_full() {
+    let echo = Echo::open().await;
+    let _blocking = echo.start(1 << 20);
+    let limit = (Instant::now() + Duration::from_millis(20)).into();
+    tokio::select! {
+        late = echo.start(1).wait(limit) => assert!(matches!(late, Err(LinkError::NotSent(_))), "{late:?}"),
+        error = echo.session.send_all() => panic!("{error}"),
+    }
 }
 
 #[tokio::test]
-async fn unreachable_nodes_are_not_dialled_for_every_call() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+async fn calls_cancelled_in_the_queue_are_never_sent() {
+    let mut echo = Echo::open().await;
+    let _lone = echo.start(0);
+    echo.received().await;
+    let late = echo.start(1).wait(Instant::now().into()).await;
+    assert!(matches!(late, Err(LinkError::NotSent(_))), "{late:?}");
+    let [dropped, _kept] = [2, 3].map(|size_bytes| echo.start(size_bytes));
+    drop(dropped);
+    let sent = echo
+        .sent_by_task()
         .await
-        .expect("a free port");
-    let addr = listener.local_addr().expect("bound").to_string();
-    drop(listener);
-    let to = NodeAddress {
-        cluster_id: "1".into(),
-        node: kvorum_types::NodeId(1),
-        addr: addr.into(),
-    };
-    let core = Arc::new(SessionCore {
-        to,
-        routes: Arc::default(),
-        state: Mutex::default(),
-    });
-    let link = SessionLink {
-        core: Arc::clone(&core),
-    };
-    let first = link.call(request(1), far().into()).await.expect_err("gone");
-    assert!(
-        matches!(&first, LinkError::NotSent(reason) if reason.contains("refused")),
-        "{first}"
-    );
-    core.state.lock().phase = SessionPhase::Backoff {
-        until: far(),
-        reason: Error::unavailable("remembered"),
-    };
-    let second = link.call(request(1), far().into()).await.expect_err("gone");
-    assert_eq!(second, LinkError::NotSent("remembered".into()));
-    assert!(core.state.lock().failures >= 1);
+        .into_iter()
+        .map(|sent| sent.request);
+    assert_eq!(Vec::from_iter(sent), [Some(request(3))]);
+    assert_eq!(echo.queued_and_waiting(), (0, 2));
+}
+
+#[tokio::test]
+async fn calls_cancelled_after_sending_leave_nothing_behind() {
+    let echo = Echo::open().await;
+    let dropped = echo.start(1);
+    assert_eq!(echo.queued_and_waiting(), (0, 1));
+    drop(dropped);
+    assert_eq!(echo.queued_and_waiting(), (0, 0));
+    // A late reply is ignored.
+    echo.answer(&[1]);
+}
+
+#[tokio::test]
+async fn sent_calls_have_an_unknown_outcome_at_their_deadline() {
+    let echo = Echo::open().await;
+    let result = echo.start(1).wait(Instant::now().into()).await;
+    assert!(matches!(result, Err(LinkError::Unknown(_))), "{result:?}");
+    assert_eq!(echo.queued_and_waiting(), (0, 0));
+}
+
+#[tokio::test]
+async fn when_the_connection_breaks_only_sent_calls_have_an_unknown_outcome() {
+    let echo = Echo::open().await;
+    let [sent, queued] = [1, 1].map(|size_bytes| echo.start(size_bytes));
+    echo.session.fail_all("it broke");
+    assert_eq!(echo.queued_and_waiting(), (0, 0));
+    assert!(matches!(sent.wait(far()).await, Err(LinkError::Unknown(_))));
+    for unsent in [queued, echo.start(1)] {
+        assert!(matches!(
+            unsent.wait(far()).await,
+            Err(LinkError::NotSent(_))
+        ));
+    }
+}
+
+#[tokio::test]
+async fn replies_may_arrive_in_any_order() {
+    let echo = Echo::open().await;
+    let calls = [1, 1, 1].map(|size_bytes| echo.start(size_bytes));
+    echo.answer(&[3, 1, 2]);
+    for (call, number) in calls.into_iter().zip(1..) {
+        assert_eq!(call.wait(far()).now_or_never(), Some(Ok(timestamp(number))));
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_type_of_reply_means_an_unknown_outcome() {
+    let echo = Echo::open().await;
+    let call = echo.start(1);
+    let replies = vec![v1::SessionReply {
+        call: 1,
+        reply: None,
+    }];
+    echo.session.resolve(v1::SessionReplies { replies });
+    assert!(matches!(call.wait(far()).await, Err(LinkError::Unknown(_))));
+}
+
+#[tokio::test]
+async fn a_request_above_the_limit_fails_alone() {
+    let echo = Echo::open().await;
+    let reply = echo.start(MAX_REQUEST_BYTES).wait(far()).await;
+    assert!(matches!(reply, Ok(Reply::Error(error)) if error.message.contains("the limit is")));
+    assert_eq!(echo.queued_and_waiting(), (0, 0));
 }

@@ -3,7 +3,8 @@
 //! A message from the client contains many requests, and a message to the client many replies. There are three stages:
 //!
 //! 1. One task reads the messages, and gives each request a ticket (`run`, `start_all`).
-//! 2. One task for each message runs its requests concurrently (`start`, `reply_to_all`).
+//! 2. One task for each message runs its requests concurrently (`start`, `reply_to_all`). A *lone* request, which has a
+//!    message to itself, stays in the first task, unless that task already runs one.
 //! 3. The response stream sends the replies (`ReplyStream`).
 //!
 //! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
@@ -13,14 +14,16 @@
 //! A request starts when it has a *ticket*: its part of the message's memory, and a *slot*, which counts it towards the
 //! session's limit until its reply is sent.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::vec::IntoIter;
 
 use bytes::Bytes;
-use futures::stream::FuturesUnordered;
-use futures::{Stream, StreamExt};
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
@@ -34,7 +37,7 @@ use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{Caller, MessageReader};
 use kvorum_member::requests::admission::{RequestAdmission, delegated_user};
 use kvorum_member::requests::request_kind;
-use kvorum_platform::task;
+use kvorum_platform::{FutureSet, task};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::{SessionReply, SessionRequest};
@@ -103,6 +106,22 @@ impl UnstartedRequests {
     }
 }
 
+/// The lone request that the session's first task runs. The lock is never contended.
+#[derive(Default)]
+struct LoneRequest(Mutex<Option<BoxFuture<'static, ()>>>);
+
+impl LoneRequest {
+    /// Runs one request after the other, and never returns. The task must poll this after it has set a request.
+    async fn run(&self) -> Infallible {
+        poll_fn(|context| {
+            let mut request = self.0.lock();
+            request.take_if(|request| request.poll_unpin(context).is_ready());
+            Poll::Pending
+        })
+        .await
+    }
+}
+
 /// What the task of a message does after `poll_calls`.
 enum Turn {
     /// The task has done enough work for now, and lets other tasks run.
@@ -155,22 +174,46 @@ impl ServedSession {
             self.tasks.close();
             self.tasks.wait().await;
         };
+        let lone = LoneRequest::default();
         let read = async {
             while let Some(message) = self.memory.receive(&mut messages).await? {
-                self.start_all(message).await?;
+                self.start_all(message, &lone).await?;
             }
             Ok(())
         };
-        tokio::select! {
+        let ended = tokio::select! {
             biased;
             () = drained => Ok(()),
             () = self.replies.closed() => Ok(()),
+            // The first poll keeps a flood of messages from starving the request. The second one starts a new request.
+            never = lone.run() => match never {},
             ended = read => ended.inspect_err(|status| tracing::debug!(%status, "a session ended with an error")),
+            never = lone.run() => match never {},
+        };
+
+        // A client that has sent its last message still gets all replies.
+        let unfinished = lone.0.lock().take();
+        if let Some(request) = unfinished {
+            self.while_connected(request).await;
+        }
+        ended
+    }
+
+    /// Runs requests, and stops them if the caller disconnects.
+    async fn while_connected(&self, requests: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = self.replies.closed() => {}
+            () = requests => {}
         }
     }
 
     /// Starts the requests of a message, as soon as there are slots for them.
-    async fn start_all(self: &Arc<Self>, message: ReceivedMessage) -> Result<(), Status> {
+    async fn start_all(
+        self: &Arc<Self>,
+        message: ReceivedMessage,
+        lone: &LoneRequest,
+    ) -> Result<(), Status> {
         let ReceivedMessage {
             requests,
             mut memory,
@@ -186,7 +229,7 @@ impl ServedSession {
                     // No slot is free. The earlier requests of this message may hold all of them, and a request releases
                     // its slot only after it has run. So start these requests before waiting.
                     let earlier = unstarted.take_with_tickets();
-                    self.start(earlier.requests, earlier.tickets, shared_memory.clone());
+                    self.start(earlier, shared_memory.clone(), lone);
                     self.wait_for_slot(slots).await?
                 }
             };
@@ -197,7 +240,7 @@ impl ServedSession {
 
         // The rest of the message's memory stays reserved until all of its tasks have ended.
         shared_memory.get_or_init(|| memory);
-        self.start(unstarted.requests, unstarted.tickets, shared_memory);
+        self.start(unstarted, shared_memory, lone);
         Ok(())
     }
 
@@ -210,8 +253,7 @@ impl ServedSession {
 
     /// Returns the limit that counts a request.
     fn slots_for(&self, request: &SessionRequest) -> &Arc<Semaphore> {
-        let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
-        if is_wait {
+        if is_wait(request) {
             &self.waiting_slots
         } else {
             &self.in_flight_slots
@@ -222,29 +264,35 @@ impl ServedSession {
     /// itself.
     fn start(
         self: &Arc<Self>,
-        requests: IntoIter<SessionRequest>,
-        tickets: Vec<RequestTicket>,
+        unstarted: UnstartedRequests,
         memory: SharedMessageMemory,
+        lone: &LoneRequest,
     ) {
-        if tickets.is_empty() {
-            return;
-        }
+        let UnstartedRequests { requests, tickets } = unstarted;
+        let is_lone = match requests.as_slice() {
+            [] => return,
+            [only] => !is_wait(only),
+            _ => false,
+        };
         let session = self.clone();
         let running = self.tasks.token();
-        task::spawn(async move {
+        let work = Box::pin(async move {
             let _running = running;
             let _memory = memory;
             let admission = session.core.admission();
             let calls = requests
                 .zip(tickets)
                 .map(|(request, ticket)| session.process(&admission, request, ticket));
-            // If the caller has disconnected, stop the requests that are still in progress.
-            tokio::select! {
-                biased;
-                () = session.replies.closed() => {}
-                () = session.reply_to_all(calls) => {}
-            }
+            session.reply_to_all(calls).await;
         });
+
+        let mut lone = lone.0.lock();
+        if is_lone && lone.is_none() {
+            *lone = Some(work);
+        } else {
+            let session = self.clone();
+            task::spawn(async move { session.while_connected(work).await });
+        }
     }
 
     /// Runs calls concurrently, and sends the replies that are ready at the same time in one message.
@@ -255,7 +303,7 @@ impl ServedSession {
         &self,
         mut calls: impl Iterator<Item: Future<Output = (SessionReply, ReplyResources)>>,
     ) {
-        let mut in_flight = FuturesUnordered::new();
+        let mut in_flight = FutureSet::default();
         loop {
             let turn = poll_fn(|context| {
                 let mut message = ReplyMessage::default();
@@ -279,7 +327,7 @@ impl ServedSession {
         &self,
         context: &mut Context<'_>,
         unstarted: &mut impl Iterator<Item = F>,
-        in_flight: &mut FuturesUnordered<F>,
+        in_flight: &mut FutureSet<F>,
         message: &mut ReplyMessage,
     ) -> Poll<Turn> {
         // Once Tokio's cooperative budget for this task is used up, every further poll would return `Pending`.
@@ -352,6 +400,10 @@ impl ServedSession {
             (reply, resources)
         }
     }
+}
+
+fn is_wait(request: &SessionRequest) -> bool {
+    request.request.as_ref().is_some_and(request_kind::is_wait)
 }
 
 fn unknown_request() -> Error {

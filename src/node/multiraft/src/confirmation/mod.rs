@@ -31,14 +31,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
 
 use crate::leadership::leading_token;
 use crate::membership::has_majority;
 use crate::{Group, LeaderId, LeaderToken, ReadIndex};
+use kvorum_platform::FutureSet;
 use kvorum_shard::ShardState;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
@@ -214,30 +215,47 @@ impl Group {
         }
         self.env.vote_queries.sort_by_preference(&mut voters);
 
+        let ask =
+            |voter| vote_queries::ask(&self.env, voter, self.id()).map(move |vote| (voter, vote));
+
         // A voter is spare if those before it can already form a majority.
         let mut counted = supporters.clone();
-        let mut replies = FuturesUnordered::new();
+        let mut replies = FutureSet::default();
+        let mut spare_voters = Vec::new();
         for voter in voters {
             if counted.contains(&voter) {
                 continue;
             }
-            let is_spare = is_majority(&view.voter_sets, &counted);
+            if is_majority(&view.voter_sets, &counted) {
+                spare_voters.push(voter);
+            } else {
+                replies.push(ask(voter));
+            }
             counted.push(voter);
-            replies.push(async move {
-                if is_spare {
-                    tokio::time::sleep(HEDGE_DELAY).await;
-                }
-                (voter, vote_queries::ask(&self.env, voter, self.id()).await)
-            });
         }
 
-        while let Some((voter, vote)) = replies.next().await {
-            if vote == Some(view.token.0) {
-                supporters.push(voter);
-                self.env.vote_queries.prefer(voter);
-            }
-            if is_majority(&view.voter_sets, &supporters) {
-                return Ok(());
+        let hedge_at = Instant::now() + HEDGE_DELAY;
+        loop {
+            let reply = if spare_voters.is_empty() {
+                replies.next().await
+            } else {
+                timeout_at(hedge_at, replies.next()).await.unwrap_or(None)
+            };
+            match reply {
+                Some((voter, vote)) if vote == Some(view.token.0) => {
+                    supporters.push(voter);
+                    self.env.vote_queries.prefer(voter);
+                    if is_majority(&view.voter_sets, &supporters) {
+                        return Ok(());
+                    }
+                }
+                Some(_) => {}
+                None if spare_voters.is_empty() => break,
+                None => {
+                    for voter in spare_voters.drain(..) {
+                        replies.push(ask(voter));
+                    }
+                }
             }
         }
 

@@ -103,6 +103,8 @@ async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
         .acquire()
         .await
         .expect("the semaphore is never closed");
+    // Let the requests that have already arrived join the message.
+    tokio::task::yield_now().await;
     // From here on, new callers join another message.
     let query = std::mem::take(&mut *peer.next.lock());
 

@@ -12,7 +12,7 @@ pub const CALLS_AT_A_TIME: usize = 1024;
 /// Decoding a larger request would delay the calls that share its task.
 const MAX_SHARED_BYTES: usize = 128 * 1024;
 
-/// Frequent calls mostly wait, so they share a task. Other calls can compute for a long time, and get their own.
+/// Frequent calls either end at once, in the task of their connection, or mostly wait, and share a task. Other calls can compute for a long time, and get their own.
 pub struct CallRunner {
     permits: Arc<Semaphore>,
     shares_task: bool,
@@ -42,7 +42,7 @@ impl CallRunner {
     /// Runs a call to its end, even if the runner is dropped meanwhile.
     pub fn run(&self, request_bytes: usize, call: impl Future<Output = ()> + Send + 'static) {
         if self.shares_task && request_bytes <= MAX_SHARED_BYTES {
-            self.shared.run(call);
+            self.shared.run_eagerly(call);
         } else {
             task::spawn(call);
         }

@@ -123,6 +123,10 @@ impl PeerLink {
     /// Returns the connection. While an attempt to connect is in progress, waits for up to `timeout`. If the
     /// last attempt has failed, returns an error immediately.
     pub async fn connection(&self, timeout: Duration) -> Result<Arc<PeerConnection>, CallError> {
+        if let LinkState::Up { connection, .. } = &*self.state.borrow() {
+            return Ok(Arc::clone(connection));
+        }
+
         let unreachable = |reason: String| CallError::Unreachable {
             to: self.to,
             reason,

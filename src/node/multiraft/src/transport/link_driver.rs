@@ -21,17 +21,18 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::StreamExt;
-use tonic::Streaming;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::PeerConnection;
 use super::frame::FrameKind;
 use super::link::{LinkState, PeerLink, superseded};
-use super::routes::PeerChannel;
+use super::routes::LinkCall;
 use super::send_queue::send_queue;
 use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
+use kvorum_duplex::ReplyReader;
 use kvorum_pacing::Backoff;
+use kvorum_platform::task;
 use kvorum_protocol::internal::v1::Frames;
-use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_types::{Error, NodeId, Result};
 
 /// The pauses between the attempts to replace a relayed connection with a direct one.
@@ -47,7 +48,9 @@ pub(super) struct LinkDriver {
 /// A connection that has completed its handshake.
 struct OpenConnection {
     connection: Arc<PeerConnection>,
-    replies: Streaming<Frames>,
+    replies: ReplyReader,
+    /// Sends the queued frames.
+    _sender: AbortOnDropHandle<()>,
     /// The id of the other node's process. A newer process of the same node ends the connection.
     process: u64,
     relay: Option<NodeId>,
@@ -168,15 +171,15 @@ impl LinkDriver {
             Some(address) => (address, Route::Suggested),
             None => (self.transport.address_of(to), Route::Known),
         };
-        let channel = self.transport.connect_directly(to, &address);
-        self.open(channel, route).await
+        let call = self.transport.connect_directly(to, &address);
+        self.open(call, route).await
     }
 
     async fn connect_through_relay(&self) -> Option<OpenConnection> {
         let to = self.link.to;
         let relay = self.transport.choose_relay(to)?;
-        let channel = self.transport.connect_through(relay, to);
-        match self.open(channel, Route::Relay(relay)).await {
+        let call = self.transport.connect_through(relay, to);
+        match self.open(call, Route::Relay(relay)).await {
             Ok(open) => Some(open),
             Err(error) => {
                 tracing::debug!(%to, %relay, %error, "can't connect through a relay");
@@ -188,7 +191,7 @@ impl LinkDriver {
     /// Connects and exchanges Hellos, within the time limit.
     async fn open(
         &self,
-        channel: impl Future<Output = Result<PeerChannel>> + Send,
+        call: impl Future<Output = Result<LinkCall>> + Send,
         route: Route,
     ) -> Result<OpenConnection> {
         let to = self.link.to;
@@ -199,7 +202,7 @@ impl LinkDriver {
         }
 
         let limit = self.transport.connect_timeout();
-        let opening = async { self.shake_hands(channel.await?, route).await };
+        let opening = async { self.shake_hands(call.await?, route).await };
         match timeout(limit, opening.boxed()).await {
             Ok(opened) => opened,
             Err(_) => Err(Error::unavailable(format!(
@@ -208,25 +211,25 @@ impl LinkDriver {
         }
     }
 
-    async fn shake_hands(&self, channel: PeerChannel, route: Route) -> Result<OpenConnection> {
+    async fn shake_hands(&self, call: LinkCall, route: Route) -> Result<OpenConnection> {
         let to = self.link.to;
-        let mut client = NodeClient::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let (mut writer, mut replies) = call;
 
-        // Open the stream. Its first message in each direction is a Hello.
+        // The first message in each direction is a Hello.
         let (send_queue, messages) = send_queue();
         // Only the side that has accepted a connection queues errors.
         let requests = Arc::clone(&self.transport)
             .outgoing(to, messages)
             .map_while(Result::ok);
+        let sender = AbortOnDropHandle::new(task::spawn(async move {
+            // The reader of the replies notices the same failure, and reports it.
+            if let Err(error) = writer.send_messages(requests).await {
+                tracing::debug!(%to, %error, "can't send to a node");
+            }
+        }));
         let status_error = |status: tonic::Status| self.handle_refusal(&status);
-        let mut replies = client
-            .channel(requests)
-            .await
-            .map_err(status_error)?
-            .into_inner();
-        let first = replies.message().await.map_err(status_error)?;
+        replies.metadata().await.map_err(status_error)?;
+        let first = next_message(&mut replies).await.map_err(status_error)?;
         let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
             Error::invalid(format!(
                 "node {to} responded without a Hello: is it a kvorum node?"
@@ -254,6 +257,7 @@ impl LinkDriver {
         Ok(OpenConnection {
             connection: Arc::new(PeerConnection::new(to, send_queue)),
             replies,
+            _sender: sender,
             process,
             relay,
         })
@@ -348,7 +352,7 @@ impl LinkDriver {
     async fn dispatch_replies(&self, open: &mut OpenConnection) -> Error {
         let to = self.link.to;
         loop {
-            let mut message = match open.replies.message().await {
+            let mut message = match next_message(&mut open.replies).await {
                 Ok(Some(_)) if !self.transport.is_current(to, open.process) => {
                     return superseded(to);
                 }
@@ -374,4 +378,8 @@ impl LinkDriver {
             }
         }
     }
+}
+
+async fn next_message(replies: &mut ReplyReader) -> Result<Option<Frames>, tonic::Status> {
+    replies.message(MAX_MESSAGE_BYTES, || {}).await
 }

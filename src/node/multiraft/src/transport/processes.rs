@@ -82,7 +82,10 @@ impl Transport {
 
     /// Returns the process that runs as `node` at the node's address, or `None` if the call fails or another store replies.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
-        let channel = self.connect_directly(node.id, &node.grpc_addr).await.ok()?;
+        let channel = self
+            .dial(node.id, &node.grpc_addr, self.ping_timeout())
+            .await
+            .ok()?;
         let response = NodeClient::new(channel)
             .probe(ProbeRequest::default())
             .await;

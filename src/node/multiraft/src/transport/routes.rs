@@ -11,14 +11,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use rand::seq::{IndexedRandom, SliceRandom};
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::codegen::http::HeaderMap;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use super::{STREAM_WINDOW_BYTES, Transport};
+use kvorum_duplex::{FrameWriter, ReplyReader};
 use kvorum_protocol::relay::NODE_HEADER;
 use kvorum_tls::Connector;
 use kvorum_types::bugs::{self, Bug};
@@ -26,6 +29,11 @@ use kvorum_types::{Error, NodeId, Result};
 
 /// One relay is not enough, because it may have lost its own link since its last heartbeat.
 const MAX_SUGGESTED_RELAYS: usize = 3;
+
+const LINK_PATH: &str = "/kvorum.internal.v1.Node/Channel";
+
+/// The call that carries the frames of a link.
+pub type LinkCall = (FrameWriter, ReplyReader);
 
 /// A connection whose calls arrive at one node.
 pub type PeerChannel = InterceptedService<Channel, RelayHeader>;
@@ -56,16 +64,33 @@ impl Transport {
         self.connect_timeout() * 3 / 2
     }
 
-    pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<PeerChannel> {
-        let channel = self.dial(to, address, self.ping_timeout()).await?;
-        Ok(InterceptedService::new(channel, RelayHeader(None)))
+    pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<LinkCall> {
+        self.open_link(to, address, HeaderMap::new()).await
     }
 
-    pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<PeerChannel> {
-        let channel = self
-            .dial(relay, &self.address_of(relay), self.ping_timeout())
-            .await?;
-        Ok(InterceptedService::new(channel, self.relay_header(to)))
+    pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<LinkCall> {
+        let mut metadata = MetadataMap::new();
+        metadata.insert(NODE_HEADER, self.destination(to));
+        self.open_link(relay, &self.address_of(relay), metadata.into_headers())
+            .await
+    }
+
+    async fn open_link(
+        &self,
+        node: NodeId,
+        address: &str,
+        metadata: HeaderMap,
+    ) -> Result<LinkCall> {
+        let endpoint = self.endpoint(node, address, self.ping_timeout())?;
+        let silence_limit = self.ping_interval() + self.ping_timeout();
+        let open = |dial| -> BoxFuture<'_, _> {
+            let metadata = metadata.clone();
+            Box::pin(
+                async move { kvorum_duplex::open(&dial, LINK_PATH, metadata, silence_limit).await },
+            )
+        };
+        let opened = self.connector.connect_and(&endpoint, &open).await;
+        opened.map_err(|error| no_connection(node, address, &error))
     }
 
     /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
@@ -79,43 +104,49 @@ impl Transport {
             return Err(Error::unavailable("blocked by an injected network fault"));
         }
         let next_hop = self.relay_to(to).unwrap_or(to);
-        let header = if next_hop == to {
-            RelayHeader(None)
-        } else {
-            self.relay_header(to)
-        };
+        let header = RelayHeader((next_hop != to).then(|| self.destination(to)));
         let channel = self
             .dial(next_hop, &self.address_of(next_hop), ping_timeout)
             .await?;
         Ok(InterceptedService::new(channel, header))
     }
 
-    fn relay_header(&self, to: NodeId) -> RelayHeader {
-        let destination = format!("{}/{to}", self.identity.cluster);
-        RelayHeader(Some(destination.parse().expect("ids are ASCII")))
+    /// Opens a gRPC connection to an address.
+    pub(super) async fn dial(
+        &self,
+        node: NodeId,
+        address: &str,
+        ping_timeout: Duration,
+    ) -> Result<Channel> {
+        let endpoint = self.endpoint(node, address, ping_timeout)?;
+        let connected = self.connector.connect(&endpoint).await;
+        connected.map_err(|error| no_connection(node, address, &error))
     }
 
-    async fn dial(&self, node: NodeId, address: &str, ping_timeout: Duration) -> Result<Channel> {
+    /// Returns the value of the header that names a node to a relay.
+    fn destination(&self, to: NodeId) -> MetadataValue<Ascii> {
+        let destination = format!("{}/{to}", self.identity.cluster);
+        destination.parse().expect("ids are ASCII")
+    }
+
+    fn ping_interval(&self) -> Duration {
+        self.connect_timeout() / 2
+    }
+
+    fn endpoint(&self, node: NodeId, address: &str, ping_timeout: Duration) -> Result<Endpoint> {
         if address.is_empty() {
             return Err(Error::unavailable(format!(
                 "the address of node {node} is unknown: if the node is running, add its address to --join"
             )));
         }
-        let ping_interval = self.connect_timeout() / 2;
-        let endpoint = Connector::endpoint(address)?
+        Ok(Connector::endpoint(address)?
             .connect_timeout(self.connect_timeout())
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(ping_interval)
+            .http2_keep_alive_interval(self.ping_interval())
             .keep_alive_timeout(ping_timeout)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(STREAM_WINDOW_BYTES);
-        let connected = self.connector.connect(&endpoint).await;
-        connected.map_err(|error| {
-            Error::unavailable(format!(
-                "can't connect to node {node} at {address}: {error}"
-            ))
-        })
+            .initial_connection_window_size(STREAM_WINDOW_BYTES))
     }
 
     /// Returns the known nodes to which this node has no working direct connection.
@@ -153,4 +184,10 @@ impl Transport {
         relays.retain(|relay| *relay != to && can_relay(*relay));
         relays
     }
+}
+
+fn no_connection(node: NodeId, address: &str, error: &Error) -> Error {
+    Error::unavailable(format!(
+        "can't connect to node {node} at {address}: {error}"
+    ))
 }
