@@ -29,6 +29,7 @@ const TOLERANCE_OF_SMALL_COUNTS: f64 = 0.05;
 
 /// The load is that of `kvorum bench txn`.
 const CLIENTS: u64 = 256;
+const LONE_OPERATIONS: u64 = 100;
 const KEYS: u64 = 10_000;
 const VALUE_BYTES: usize = 256;
 /// The round trip of each link while round trips are counted. It is much longer than everything else in a request.
@@ -144,11 +145,21 @@ struct Costs {
     rows_written: f64,
     allocations: f64,
     sent_bytes: f64,
+    lone: LoneCosts,
+}
+
+/// The work of one operation whose client is alone, so that nothing is batched.
+#[derive(Clone, Copy, Default, Debug)]
+struct LoneCosts {
+    messages: f64,
+    wake_ups: f64,
+    syncs: f64,
+    allocations: f64,
 }
 
 impl Costs {
     /// Returns each count with its number of decimals.
-    fn columns(self) -> [(f64, usize); 10] {
+    fn columns(self) -> [(f64, usize); 14] {
         [
             (self.round_trips, 0),
             (self.calls, 2),
@@ -160,6 +171,10 @@ impl Costs {
             (self.rows_written, 1),
             (self.allocations, 0),
             (self.sent_bytes, 0),
+            (self.lone.messages, 1),
+            (self.lone.wake_ups, 0),
+            (self.lone.syncs, 1),
+            (self.lone.allocations, 0),
         ]
     }
 }
@@ -324,6 +339,29 @@ impl CostCluster {
             rows_written: counted("rows_written"),
             allocations: each(allocations),
             sent_bytes: counted("bytes"),
+            lone: LoneCosts::default(),
+        }
+    }
+
+    async fn count_lone_work(&self, load: Load) -> LoneCosts {
+        sleep(SECOND).await;
+        self.take_work();
+        let allocations_before = ALLOCATOR.stats().allocations;
+        let mut random = SmallRng::seed_from_u64(2);
+        for _ in 0..LONE_OPERATIONS {
+            let keys = self.keys(load.choose_keys(&mut random));
+            load.execute(&self.client, &keys, &mut random).await;
+        }
+
+        let allocations = ALLOCATOR.stats().allocations - allocations_before;
+        let work = self.take_work();
+        let each = |total: u64| total as f64 / LONE_OPERATIONS as f64;
+        let counted = |kind| each(work.get(kind).copied().unwrap_or(0));
+        LoneCosts {
+            messages: counted("messages"),
+            wake_ups: counted("wake_ups"),
+            syncs: counted("syncs"),
+            allocations: each(allocations as u64),
         }
     }
 
@@ -370,6 +408,9 @@ impl CostCluster {
         let mut costs = BTreeMap::new();
         for load in loads {
             costs.insert(*load, cluster.count_work(*load).await);
+        }
+        for (load, costs) in &mut costs {
+            costs.lone = cluster.count_lone_work(*load).await;
         }
         cluster.set_latency(ROUND_TRIP / 2);
         for (load, costs) in &mut costs {
