@@ -173,7 +173,6 @@ async fn execute(
         | BenchOperation::Indexes(_)
         | BenchOperation::Sagas(_)
         | BenchOperation::Tpcc
-        | BenchOperation::Transfer
         | BenchOperation::Import => {
             return Err("this operation has its own measurement function".into());
         }

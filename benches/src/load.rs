@@ -117,8 +117,6 @@ pub enum BenchOperation {
     Ycsb(YcsbWorkload),
     /// TPC-C's New-Order and Payment, equally often.
     Tpcc,
-    /// Transactions that read two accounts, and write both.
-    Transfer,
 }
 
 /// How many keys the read-modify-write transactions use. Each transaction chooses one of them at random.
@@ -176,7 +174,6 @@ impl BenchOperation {
             Self::Import => "import",
             Self::EmptyCall => "empty call",
             Self::Ycsb(workload) => workload.name(),
-            Self::Transfer => "transfer",
             Self::Tpcc => "New-Order and Payment",
         }
     }

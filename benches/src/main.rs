@@ -1,4 +1,4 @@
-//! A benchmark that compares kvorum, etcd, and empty calls over kvorum's transport.
+//! A benchmark that compares kvorum, PostgreSQL and etcd.
 //!
 //! Three nodes of each system run on this machine. The systems take turns in short rounds, so that
 //! disturbances affect all of them. Run the benchmark with `scripts/bench`.
@@ -15,6 +15,7 @@ mod loads;
 mod metrics;
 mod options;
 mod pauses;
+mod replicated_postgres;
 mod report;
 mod schedule;
 mod sections;
@@ -36,8 +37,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
+use sections::overview::grpc_client;
 use sections::{
-    compare, failover, growth, queue, reclaim, resize, run, scale, search, sink, tpcc, transactions,
+    compare, failover, growth, overview, queue, reclaim, resize, run, scale, search, sink, tpcc,
+    transactions,
 };
 use stolen_time::CoreTimes;
 
@@ -49,7 +52,7 @@ pub const KEYS: u64 = 10_000;
 /// A result with any type of error.
 pub type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// Compares kvorum, etcd, and empty calls over kvorum's transport.
+/// Compares kvorum, PostgreSQL and etcd.
 ///
 /// If an option with one value is repeated, the last value is used. `scripts/bench` sets `--out` before the user's options.
 #[derive(Parser, Debug)]
@@ -73,10 +76,17 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let args = Args::parse();
-    let result = tokio::select! {
-        result = Box::pin(run(&args)) => result,
-        stopped = wait_for_signal() => Err(stopped),
+    let result = if std::env::args_os()
+        .nth(1)
+        .is_some_and(|first| first == grpc_client::COMMAND)
+    {
+        grpc_client::run(Parser::parse_from(std::env::args_os().skip(1))).await
+    } else {
+        let args = Args::parse();
+        tokio::select! {
+            result = Box::pin(run(&args)) => result,
+            stopped = wait_for_signal() => Err(stopped),
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -128,10 +138,6 @@ async fn run(args: &Args) -> Result<()> {
     }
     if !all_targets.is_empty() {
         println!("\n{}", targets::table(&all_targets));
-        println!(
-            "earlier, baseline: commit f72745e8; 26e4b539 in the sections scale and resize; ea700281 in the section \
-             transactions. {etcd_version}"
-        );
     }
     if !has_results {
         failures.push("the options select no load: see scripts/bench --help".to_owned());
@@ -152,7 +158,7 @@ async fn measure(
     results: &mut Results,
 ) -> Result<()> {
     match section {
-        BenchSection::Overview => transactions::overview::run(options, results).await,
+        BenchSection::Overview => overview::run(options, results).await,
         BenchSection::Operations => run::all(options, results).await,
         BenchSection::Curve => compare::curve(options, results).await,
         BenchSection::EtcdApi => compare::etcd_api(options, results).await,
@@ -217,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn loads_are_selected_by_name_and_by_target() {
+    fn loads_are_selected_by_name() {
         let selected = |options: &[&str]| -> Vec<usize> {
             let loads = [1, 64, 256].map(|clients| (load::BenchOperation::Put, clients));
             let loads = parse(options).expect("valid options").options.select(
@@ -233,7 +239,6 @@ mod tests {
             [1, 64]
         );
         assert!(selected(&["--only", "curve: put"]).is_empty());
-        assert_eq!(selected(&["--targets"]), [256]);
     }
 
     #[test]

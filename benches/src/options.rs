@@ -67,18 +67,24 @@ pub struct BenchOptions {
     /// The etcd binary. Debian's package etcd-server installs it as `etcd`.
     #[arg(long, env = "ETCD", default_value = "etcd", value_name = "FILE")]
     pub etcd: PathBuf,
-    /// A kvorum binary of commit f72745e8, for the ratios to the baseline.
+    /// An older kvorum binary, which the sections that compare kvorum with itself also measure.
     #[arg(long, value_name = "FILE")]
     pub baseline: Option<PathBuf>,
+    /// A Python interpreter that has the packages kvorum and psycopg, for the section `overview`.
+    #[arg(long, value_name = "FILE")]
+    pub python: Option<PathBuf>,
+    /// The number of independent client processes in the section `overview`.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u16).range(2..=256))]
+    pub processes: u16,
+    /// The size of the values in the section `overview`.
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u32).range(16..=10_000))]
+    pub value_bytes: u32,
     /// Run only these sections.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub section: Vec<BenchSection>,
     /// Measure only loads whose names contain this text, such as "put, 256 clients". Can be repeated.
     #[arg(long, value_name = "TEXT")]
     pub only: Vec<String>,
-    /// Measure only the loads of the targets that have an earlier value.
-    #[arg(long)]
-    pub targets: bool,
     /// Measure one round of two seconds, and use less data.
     #[arg(long)]
     pub quick: bool,
@@ -104,7 +110,7 @@ pub struct BenchOptions {
     #[arg(long, value_name = "NxS,...", value_delimiter = ',', default_value = "3x1,3x3,3x64,9x9", value_parser = parse_shape)]
     pub shapes: Vec<Shape>,
     /// In the section `scale`, delay each round trip to a node by this time. This also applies to kvorum's clients.
-    #[arg(long, value_name = "MS", conflicts_with_all = ["gate", "targets"],
+    #[arg(long, value_name = "MS", conflicts_with = "gate",
         value_parser = value_parser!(u64).range(1..=100))]
     round_trip_ms: Option<u64>,
     /// The number of connections from independent clients to a node.
@@ -113,12 +119,6 @@ pub struct BenchOptions {
     /// The size of the data in the section `resize`, which runs only with this option.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(64..=1_000_000))]
     pub grown_mib: Option<u64>,
-    /// A kvorum binary of commit 26e4b539, which is the baseline of the section `scale`.
-    #[arg(long, value_name = "FILE")]
-    pub scale_baseline: Option<PathBuf>,
-    /// A kvorum binary of commit ea700281, which is the baseline of the section `transactions`.
-    #[arg(long, value_name = "FILE")]
-    pub transactions_baseline: Option<PathBuf>,
     /// The number of kvorum's shards, except for loads that need a certain number.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub shards: u32,

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::costs::Costs;
 use crate::load::{self, BenchOperation, Load, Measurement};
 use crate::options::BenchOptions;
+use crate::sections::overview::OverviewTable;
 use crate::servers::{Servers, own_cpu_time};
 use crate::system::{ReadTarget, System};
 use crate::{KEYS, Result, VALUE_BYTES, pauses};
@@ -23,6 +24,7 @@ pub struct Results {
     peak_memory_kib: BTreeMap<&'static str, u64>,
     /// The results that don't belong to a load, with one value for each round.
     metrics: BTreeMap<String, Vec<f64>>,
+    pub overview: OverviewTable,
     pub postgres_version: Option<String>,
 }
 
@@ -230,7 +232,7 @@ impl RoundStats {
 
 impl Results {
     pub fn is_empty(&self) -> bool {
-        self.cells.is_empty() && self.metrics.is_empty()
+        self.cells.is_empty() && self.metrics.is_empty() && self.overview.is_empty()
     }
 
     pub fn add(&mut self, row: BenchRow, round: RoundResult) -> Result<()> {
@@ -336,6 +338,9 @@ impl Results {
             lines.push(self.table());
             lines.extend(self.costs_table());
         }
+        if !self.overview.is_empty() {
+            lines.push(self.overview.text());
+        }
         if self.cells.keys().any(|row| row.operation.reads_one_shard()) {
             lines.push(format!(
                 "one shard: the shard with the most keys; L is its leader. in turn: each read uses the next \
@@ -364,6 +369,7 @@ impl Results {
         let cells: Vec<Value> = self
             .cells()
             .map(|(row, cell)| cell_json(row, cell))
+            .chain(self.overview.json())
             .collect();
         json!({
             "rounds": options.rounds(),

@@ -2,21 +2,16 @@
 
 use crate::load::{BenchOperation, Load};
 use crate::options::{BenchOptions, BenchSection};
-use crate::targets;
 
 impl BenchOptions {
     /// Returns whether to measure the load or the metric with this name.
     pub fn selects(&self, section: BenchSection, name: &str) -> bool {
         let full_name = format!("{}: {name}", section.name());
-        (self.only.is_empty()
+        self.only.is_empty()
             || self
                 .only
                 .iter()
-                .any(|text| full_name.contains(text.as_str())))
-            && (!self.targets
-                || targets::of(section, self)
-                    .iter()
-                    .any(|target| target.needs(name)))
+                .any(|text| full_name.contains(text.as_str()))
     }
 
     /// Returns the selected ones of these operations and numbers of clients.

@@ -13,7 +13,7 @@ use kvorum::types::NodeId;
 use crate::Result;
 
 /// The number of connections to etcd's leader. With fewer, etcd's client would be the bottleneck.
-pub const LEADER_CONNECTIONS: usize = 4;
+const LEADER_CONNECTIONS: usize = 4;
 /// The number of connections to each etcd member if reads use all members. Each member then serves only a
 /// third of the reads, so it needs fewer connections than a leader that serves all reads. More connections
 /// would be less efficient, because fewer requests could share a packet.

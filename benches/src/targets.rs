@@ -15,8 +15,8 @@ use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
 use crate::load::BenchOperation::{
-    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, Sagas, Scan, SharedCounter,
-    TxnOneShard, TxnTwoShards,
+    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, SharedCounter, TxnOneShard,
+    TxnTwoShards,
 };
 use crate::load::{IndexLoad, Load};
 use crate::metrics::{
@@ -28,7 +28,7 @@ use crate::metrics::{
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
-use crate::sections::transactions;
+use crate::sections::{overview, transactions};
 use crate::system::{Locking, ReadTarget};
 use Limit::{AtLeast, AtMost};
 
@@ -73,8 +73,6 @@ enum TargetSource {
 #[derive(Debug)]
 pub struct Target {
     name: String,
-    /// The value at commit f72745e8 (or at the baseline of its section), on two cores and with etcd 3.5.1.
-    earlier: Option<&'static str>,
     limit: Limit,
     source: TargetSource,
     result: Option<TargetResult>,
@@ -92,7 +90,6 @@ impl Target {
     fn new(name: impl Into<String>, limit: Limit, source: TargetSource) -> Self {
         Self {
             name: name.into(),
-            earlier: None,
             limit,
             source,
             result: None,
@@ -119,25 +116,14 @@ impl Target {
         )
     }
 
-    fn was(self, earlier: &'static str) -> Self {
-        Self {
-            earlier: Some(earlier),
-            ..self
-        }
-    }
-
     /// Returns whether the target is computed from the load or the metric with this name.
+    #[cfg(test)]
     pub fn needs(&self, name: &str) -> bool {
         match &self.source {
             TargetSource::Own(_, load) => load.name() == name,
             TargetSource::Ratio(_, own, _, other) => own.name() == name || other.name() == name,
             TargetSource::Named(metric) => *metric == name,
         }
-    }
-
-    /// Returns whether the target is a ratio to this system under this load.
-    pub fn is_ratio_to(&self, system: &str, load: &Load) -> bool {
-        matches!(&self.source, TargetSource::Ratio(_, _, name, other) if *name == system && other.name() == load.name())
     }
 
     /// Returns `None` if the target was not measured. A target is not met if an operation has failed.
@@ -182,21 +168,15 @@ fn short(value: f64) -> String {
 
 /// Returns the targets of a section, without results.
 pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
-    let mut targets = match section {
+    match section {
         BenchSection::Operations => operation_targets(),
         BenchSection::EtcdApi => etcd_api_targets(),
-        BenchSection::Sagas => {
-            let load = Load::new(Sagas(10), 64);
-            vec![
-                Target::against(
-                    "baseline",
-                    "steps of ten-step sagas",
-                    RATE,
-                    load,
-                    AtLeast(3.0),
-                )
-                .was("1"),
-            ]
+        BenchSection::Overview => {
+            let limits = overview::targets(options.processes.into());
+            limits
+                .iter()
+                .map(|(name, limit)| Target::named(name, *limit))
+                .collect()
         }
         BenchSection::Scale => scale_targets(options),
         BenchSection::Resize => resize_targets(options.grown_mib),
@@ -208,9 +188,8 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             Target::named(CUT_LEADER.ratio, AtMost(1.0)),
         ],
         BenchSection::Transactions => {
-            let target = |goal: &transactions::Goal| {
-                Target::named(&goal.name(), AtMost(goal.limit)).was(goal.earlier)
-            };
+            let target =
+                |goal: &transactions::Goal| Target::named(&goal.name(), AtMost(goal.limit));
             transactions::GOALS.iter().map(target).collect()
         }
         BenchSection::Queue => {
@@ -220,8 +199,8 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             ]
         }
         BenchSection::Reclaim => vec![
-            Target::named(QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
-            Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),
+            Target::named(QUEUE_RATIO, AtMost(2.0)),
+            Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)),
         ],
         BenchSection::Search if options.descriptions.is_none() => Vec::new(),
         BenchSection::Search => vec![
@@ -231,16 +210,14 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         ],
         BenchSection::Sink => vec![Target::named(SINK_RATIO, AtLeast(0.5))],
         BenchSection::Snapshot => {
-            vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
+            vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0))]
         }
-        BenchSection::Overview
+        BenchSection::Sagas
         | BenchSection::Curve
         | BenchSection::Ycsb
         | BenchSection::Tpcc
         | BenchSection::FixedRate => Vec::new(),
-    };
-    targets.retain(|target| !options.targets || target.earlier.is_some());
-    targets
+    }
 }
 
 fn operation_targets() -> Vec<Target> {
@@ -261,30 +238,27 @@ fn operation_targets() -> Vec<Target> {
     let attempts: RoundMetric = |round| (round.attempts_per_op * TRANSACTIONS).round();
     let [optimistic, locking] = [Locking::Never, Locking::Explicit].map(Increment);
     vec![
-        etcd("puts", RATE, Put, 256, AtLeast(5.0)).was("2.0"),
-        etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.17)).was("0.47"),
+        etcd("puts", RATE, Put, 256, AtLeast(5.0)),
+        etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.17)),
         etcd(
             "transactions of two puts",
             RATE,
             TxnTwoShards,
             64,
             AtLeast(4.0),
-        )
-        .was("1.1 to 1.3"),
+        ),
         Target::against(
             "empty calls",
             "linearizable gets",
             RATE,
             Load::new(Get, 64),
             AtLeast(0.75),
-        )
-        .was("0.45"),
+        ),
         Target::new(
             "puts with five indexes, ratio to none",
             AtLeast(0.7),
             with_indexes(5),
-        )
-        .was("0.43"),
+        ),
         Target::new(
             "puts with one index, ratio to none",
             AtLeast(0.9),
@@ -363,8 +337,13 @@ fn etcd_api_targets() -> Vec<Target> {
             limit,
         )
     };
-    let mut targets =
-        vec![etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.35)).was("0.63")];
+    let mut targets = vec![etcd(
+        "server CPU time of a put",
+        CPU,
+        Put,
+        256,
+        AtMost(0.35),
+    )];
     for clients in [64, 256] {
         let to_empty = TargetSource::Ratio(
             RATE,
@@ -401,11 +380,11 @@ fn delay_targets() -> Vec<Target> {
         )
     };
     vec![
-        etcd(NEAR, "puts", RATE, Put, 3, AtLeast(1.1)).was("0.60"),
-        etcd(NEAR, "puts", RATE, Put, 64, AtLeast(2.0)).was("1.4"),
-        etcd(FAR, "puts", RATE, Put, 64, AtLeast(1.1)).was("0.88"),
-        etcd(FAR, "p99 of puts", P99_MS, Put, 64, AtMost(0.9)).was("1.3"),
-        etcd(FAR_SHARDED, "puts", RATE, Put, 64, AtLeast(0.9)).was("0.48"),
+        etcd(NEAR, "puts", RATE, Put, 3, AtLeast(1.1)),
+        etcd(NEAR, "puts", RATE, Put, 64, AtLeast(2.0)),
+        etcd(FAR, "puts", RATE, Put, 64, AtLeast(1.1)),
+        etcd(FAR, "p99 of puts", P99_MS, Put, 64, AtMost(0.9)),
+        etcd(FAR_SHARDED, "puts", RATE, Put, 64, AtLeast(0.9)),
         etcd(
             FAR_SHARDED,
             "two-key transactions",
@@ -413,8 +392,7 @@ fn delay_targets() -> Vec<Target> {
             TxnTwoShards,
             3,
             AtLeast(0.6),
-        )
-        .was("0.22"),
+        ),
     ]
 }
 
@@ -454,22 +432,11 @@ fn scale_targets(options: &BenchOptions) -> Vec<Target> {
             on("3x3", TxnTwoShards, 64),
             on("3x1", TxnOneShard, 64),
             2.0,
-        )
-        .was("4.5"),
-        cpu("baseline", "put", on("3x64", Put, 256), 0.5).was("1"),
-        cpu(
-            "baseline",
-            "transaction",
-            on("3x64", TxnTwoShards, 64),
-            0.33,
-        )
-        .was("1"),
-        busiest("put", Put, 4096, 0.4).was("0.5"),
-        busiest("transaction", TxnTwoShards, 1024, 0.5).was("1.2"),
-        cpu("etcd", &at_rate, on(EVEN_RATE, Put, 256), 0.45).was("0.85"),
+        ),
+        busiest("put", Put, 4096, 0.4),
+        busiest("transaction", TxnTwoShards, 1024, 0.5),
+        cpu("etcd", &at_rate, on(EVEN_RATE, Put, 256), 0.45),
         cpu("etcd", &at_rate, on("3x1, independent", Put, 256), 0.45),
-        cpu("baseline", "scan of 100 rows", on("3x1", Scan, 64), 0.4).was("1 (208 us)"),
-        cpu("baseline", "put", on("3x1", Put, 256), 1.15).was("1"),
     ]
 }
 
@@ -487,8 +454,7 @@ fn resize_targets(mib: Option<u64>) -> Vec<Target> {
             name,
             AtMost(1.3),
             TargetSource::Ratio(CPU, grown, "kvorum", new),
-        )
-        .was("2.3 with 8 shards"),
+        ),
         Target::named(FAILED_WRITES, AtMost(0.0)),
         Target::named(LOST_ROWS, AtMost(0.0)),
         Target::named(MEMORY_MIB, AtMost(f64::from(RESIZE_MEMORY_MIB))),
@@ -510,19 +476,14 @@ fn resize_targets(mib: Option<u64>) -> Vec<Target> {
 }
 
 fn growth_targets(keys: u64) -> Vec<Target> {
-    let cpu = |name, operation, limit| {
-        Target::against("baseline", name, CPU, Load::new(operation, CLIENTS), limit)
-    };
     let size = if keys == GROWTH_KEYS {
         "8 million keys".to_owned()
     } else {
         format!("{keys} keys, not 8 million")
     };
     let targets = [
-        cpu("CPU time of a put", Put, AtMost(0.4)).was("1 (119 us)"),
-        cpu("CPU time of a get", Get, AtMost(0.6)).was("1 (39 to 65 us)"),
-        Target::named(LOG_MIB, AtMost(LOG_LIMIT_MIB)).was("786"),
-        Target::named(MEMORY_MIB, AtMost(f64::from(MEMORY_LIMIT_MIB))).was("620"),
+        Target::named(LOG_MIB, AtMost(LOG_LIMIT_MIB)),
+        Target::named(MEMORY_MIB, AtMost(f64::from(MEMORY_LIMIT_MIB))),
     ];
     targets
         .into_iter()
@@ -589,21 +550,19 @@ pub fn table(targets: &[Target]) -> String {
     let mut table = Table::new();
     table
         .load_preset(presets::ASCII_MARKDOWN)
-        .set_header(["", "earlier", "target", "measured", "rounds", "met"]);
+        .set_header(["", "target", "measured", "rounds", "met"]);
     for target in targets {
         let met = match target.is_met() {
             Some(true) => "yes",
             Some(false) => "no",
             None => "",
         };
-        let earlier = target.earlier.unwrap_or_default();
         let rounds = target
             .result
             .map(|result| result.rounds.to_string())
             .unwrap_or_default();
         table.add_row([
             target.name.as_str(),
-            earlier,
             &target.limit_text(),
             &target.result_text(),
             &rounds,
@@ -617,7 +576,6 @@ pub fn json(targets: &[Target]) -> Vec<Value> {
     let json = |target: &Target| {
         json!({
             "name": target.name,
-            "earlier": target.earlier,
             "target": target.limit_text(),
             "measured": target.result.map(|result| result.value),
             "errors": target.result.map(|result| result.errors),
@@ -839,7 +797,7 @@ mod tests {
 
     #[test]
     fn unmeasured_targets_are_listed_unless_loads_are_selected_by_name() {
-        assert_eq!(all(&["--targets"], &Results::default()).len(), 40);
+        assert!(all(&[], &Results::default()).len() > 40);
         assert!(all(&["--only", "put"], &Results::default()).is_empty());
     }
 

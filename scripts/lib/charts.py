@@ -19,8 +19,8 @@ SHARDED_OPERATIONS = {"put": "puts", "txn": "transactions"}
 OVERVIEW_SYSTEMS = {
     "kvorum": ("kvorum, 1 shard", COLOURS["kvorum"]),
     "kvorum, 3 shards": ("kvorum, 3 shards", "#54aeff"),
-    "etcd": ("etcd", COLOURS["etcd"]),
     "PostgreSQL": ("PostgreSQL", "#1a7f37"),
+    "etcd": ("etcd", COLOURS["etcd"]),
 }
 
 
@@ -148,12 +148,9 @@ def load_panel(left, top, title, rows, field):
         y += 4
 
 
-def overview(title, rates, latencies):
-    """Draws the section `overview`."""
-    panels = [
-        ("Thousand operations per second (higher is better)", rates, "ops_per_s"),
-        ("p99 latency in ms at a fixed rate (lower is better)", latencies, "p99_us"),
-    ]
+def overview(title, rates):
+    """Draws the section `overview`, with a panel for each title and its rows in `rates`."""
+    panels = [(caption, rows, "ops_per_s") for caption, rows in rates]
     _, lines = frame(title, panels, load_panel, panel_height=400)
     return "\n".join([*lines, "</svg>\n"])
 

@@ -4,76 +4,65 @@ import charts
 from docs_pages import paragraph, series, table
 
 CHART = "docs/images/overview.svg"
-CHART_TEXT = "Maximum rates and p99 latencies of kvorum, etcd and PostgreSQL."
+CHART_TEXT = "Rates of kvorum, PostgreSQL and etcd, with independent processes and with callers that share one process."
 # The loads of the section, and their names in the text.
-LOADS = {"get": "gets", "put": "puts", "transfer": "transfers", "scan of 100 rows": "scans"}
-OWN = ["kvorum", "kvorum, 3 shards"]
-OTHERS = ["etcd", "PostgreSQL"]
+LOADS = {"get": "gets", "put": "puts", "rmw": "transactions", "scan": "scans"}
+# The fields of a row that are CPU times, and their headings.
+CPU_TIMES = {"client_cpu_us": "Client, µs", "server_cpu_us": "All servers, µs", "busiest_cpu_us": "Busiest, µs"}
 
 
-def rows(part, setup, load):
-    """Returns the row of each system. `setup` is "maximum rate" or "fixed rate"."""
-    return {row["system"]: row for row in part["results"] if row["operation"] == f"{setup}: {load}"}
+def clients_text(row):
+    if row["processes"] > 1:
+        return f"{row['processes']} processes"
+    return f"{row['callers_each']} callers in one process" if row["callers_each"] > 1 else "one client"
 
 
-def fixed_rate(part, load):
-    return part["metrics"][f"{load}: due per second"]
+def independent(part):
+    return [row for row in part["results"] if row["processes"] > 1]
+
+
+def sharing(part):
+    return [row for row in part["results"] if row["callers_each"] > 1]
 
 
 def is_complete(part):
-    return all(rows(part, "fixed rate", load) for load in LOADS)
+    """Whether a run has all bars of the chart."""
+    needed = {(load, system) for load in LOADS for system in charts.OVERVIEW_SYSTEMS}
+    return all(needed <= {(row["operation"], row["system"]) for row in rows} for rows in (independent(part), sharing(part)))
 
 
 def chart(part):
-    def panel_rows(setup, caption):
-        return [{**row, "load": caption(load)} for load in LOADS for row in rows(part, setup, load).values()]
+    def panel(rows):
+        return f"{clients_text(rows[0])}: thousands per second", [{**row, "load": LOADS[row["operation"]]} for row in rows]
 
-    rates = panel_rows("maximum rate", LOADS.get)
-    latencies = panel_rows("fixed rate", lambda load: f"{LOADS[load]}, {fixed_rate(part, load):,.0f} per s")
-    return charts.overview(CHART_TEXT, rates, latencies)
+    return charts.overview(CHART_TEXT, [panel(independent(part)), panel(sharing(part))])
 
 
-def lost_loads(part, other, setup, is_better):
-    """Names the loads in which `other` is better than kvorum, with one shard or with three."""
-    lost = []
-    for load, name in LOADS.items():
-        by_system = rows(part, setup, load)
-        one, three = (is_better(by_system[other], by_system[own]) for own in OWN)
-        if one and three:
-            lost.append(name)
-        elif one or three:
-            lost.append(f"{name} with {'one shard' if one else 'three shards'}")
-    if lost == list(LOADS.values()):
-        return "all loads"
-    return series(lost) if lost else None
-
-
-def losses(part):
-    """Returns the sentence that says where kvorum loses."""
-    clauses = []
-    for other in OTHERS:
-        rate = lost_loads(part, other, "maximum rate", lambda theirs, ours: theirs["ops_per_s"] > ours["ops_per_s"])
-        latency = lost_loads(part, other, "fixed rate", lambda theirs, ours: theirs["p99_us"] < ours["p99_us"])
-        measures = [f"the {measure} of {loads}" for measure, loads in [("rate", rate), ("p99 latency", latency)] if loads]
-        if measures:
-            clauses.append(f"to {other} in {', and in '.join(measures)}")
-    return f"**kvorum loses** {'; and '.join(clauses)}." if clauses else "kvorum loses none of these comparisons."
+def comparison(part):
+    """Returns the sentence that compares kvorum with PostgreSQL, for independent clients."""
+    rows = independent(part)
+    rate = {(row["operation"], row["system"]): row["ops_per_s"] for row in rows}
+    ratios = [f"{rate[load, 'kvorum'] / rate[load, 'PostgreSQL']:.2f} for {name}" for load, name in LOADS.items()]
+    across = rate["rmw", "kvorum, 3 shards"] / rate["rmw", "PostgreSQL"]
+    return f"With {clients_text(rows[0])}, kvorum's rate divided by PostgreSQL's is **{series(ratios)}**. For transactions over two shards, it is {across:.2f}."
 
 
 def readme(part):
     method = (
         f"One run at commit {part['commit']}, on one machine with {part['cores']} cores: three nodes each of kvorum, "
-        f"etcd {part['etcd']} and PostgreSQL {part['postgres']}. Latencies are measured below saturation."
+        f"PostgreSQL {part['postgres']} and etcd {part['etcd']}."
     )
-    return f"![{CHART_TEXT}]({CHART})\n\n{paragraph(f'{losses(part)} {method}')}"
+    return f"![{CHART_TEXT}]({CHART})\n\n{paragraph(f'{comparison(part)} {method}')}"
 
 
 def figures(part):
-    lines = []
-    for load in LOADS:
-        for system, row in rows(part, "fixed rate", load).items():
-            maximum = rows(part, "maximum rate", load)[system]["ops_per_s"]
-            rates = [f"{rate:,.0f}" for rate in (maximum, fixed_rate(part, load), row["ops_per_s"])]
-            latencies = [f"{row[field] / 1000:,.1f} ms" for field in ("p50_us", "p99_us")]
-            lines.append([load, system, *rates, *latencies])
-    return table(["Load", "System", "Maximum per s", "Due per s", "Done per s", "p50", "p99"], lines)
+    blocks = []
+    for rows in independent(part), [row for row in part["results"] if clients_text(row) == "one client"], sharing(part):
+        lines = [
+            [row["operation"], row["system"], f"{row['ops_per_s']:,.0f}", *(f"{row[field] / 1000:,.2f} ms" for field in ("p50_us", "p99_us")),
+             *(f"{row[field]:,.0f}" for field in CPU_TIMES)]
+            for row in rows
+        ]
+        if lines:
+            blocks.append(table([f"Load, {clients_text(rows[0])}", "System", "Per s", "p50", "p99", *CPU_TIMES.values()], lines))
+    return "\n\n".join(blocks)

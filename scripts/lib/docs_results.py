@@ -296,7 +296,11 @@ def collect_bench(directory, run):
         if name == "overview" and not docs_overview.is_complete(part):
             print("overview: not stored, because the chart needs all its loads from one run")
             continue
-        rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name in COST_PARTS)} for row in part["results"]]
+        if name == "overview":
+            # The pages don't show the ratios, and no older program.
+            rows, part["metrics"] = [row for row in part["results"] if row["system"] != "baseline"], {}
+        else:
+            rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name in COST_PARTS)} for row in part["results"]]
         peer = {"etcd": part["etcd_version"].split()[-1]} if any(row["system"] == "etcd" for row in rows) else {}
         if part["postgres_version"]:
             peer["postgres"] = part["postgres_version"].split()[0]

@@ -74,15 +74,6 @@ async fn run_interleaved(
                 if load.operation == EmptyCall && cluster.name == "etcd" {
                     continue;
                 }
-                // The baseline has no locking reads.
-                if cluster.name == "baseline"
-                    && matches!(
-                        load.operation,
-                        Increment(Locking::Automatic | Locking::Explicit)
-                    )
-                {
-                    continue;
-                }
                 let measurement = measure(&cluster.system, load, options.length());
                 results.add(
                     cluster.row(load),

@@ -3,6 +3,7 @@
 pub mod compare;
 pub mod failover;
 pub mod growth;
+pub mod overview;
 pub mod queue;
 pub mod reclaim;
 pub mod resize;

@@ -103,7 +103,7 @@ async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Re
     }
     // The peak memory depends on the measured loads. Report it only if all loads were measured, so that it
     // can be compared between runs.
-    if options.only.is_empty() && !options.targets {
+    if options.only.is_empty() {
         run.results
             .set_peak_memory("kvorum", kvorum.peak_memory_kib()?);
         run.results.set_peak_memory("etcd", etcd.peak_memory_kib()?);

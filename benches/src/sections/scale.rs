@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::Result;
 use crate::clients::measure;
 use crate::costs::NodeCounters;
 use crate::load::BenchOperation::{Get, Put, Scan, TxnOneShard, TxnTwoShards};
@@ -15,33 +16,23 @@ use crate::schedule::Arrivals;
 use crate::sections::compare::ComparedCluster;
 use crate::servers::{ServerSetup, Servers};
 use crate::system::System;
-use crate::{Result, targets};
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let targets = targets::of(Scale, options);
     let mut clusters = Vec::new();
     for shape in options.shapes.iter().copied().collect::<BTreeSet<Shape>>() {
         let loads = loads_of(shape, options);
-        let only = |keep: &dyn Fn(&Load) -> bool| -> Vec<Load> {
-            loads.iter().filter(|load| keep(load)).cloned().collect()
-        };
-        let baseline = only(&|load| {
-            targets
-                .iter()
-                .any(|target| target.is_ratio_to("baseline", load))
-        });
         // etcd has no shards, so its results for this shape are the reference for all shapes with three nodes.
-        let etcd = only(&|load| (shape.nodes, shape.shards) == (3, 1) && load.operation != Scan);
-        if !loads.is_empty() {
-            clusters.push((
-                start("kvorum", &options.kvorum, shape, options).await?,
-                loads,
-            ));
+        let mut etcd = loads.clone();
+        etcd.retain(|load| (shape.nodes, shape.shards) == (3, 1) && load.operation != Scan);
+        if loads.is_empty() {
+            continue;
         }
-        if let Some(program) = &options.scale_baseline
-            && !baseline.is_empty()
-        {
-            clusters.push((start("baseline", program, shape, options).await?, baseline));
+        clusters.push((
+            start("kvorum", &options.kvorum, shape, options).await?,
+            loads.clone(),
+        ));
+        if let Some(program) = &options.baseline {
+            clusters.push((start("baseline", program, shape, options).await?, loads));
         }
         if !etcd.is_empty() {
             let servers = Servers::etcd(&options.etcd, options.round_trip()).await?;
@@ -187,7 +178,7 @@ mod tests {
             .iter()
             .flat_map(|shape| loads_of(*shape, &options))
             .collect();
-        for target in targets::of(Scale, &options) {
+        for target in crate::targets::of(Scale, &options) {
             assert!(
                 loads.iter().any(|load| target.needs(&load.name())),
                 "{target:?}"

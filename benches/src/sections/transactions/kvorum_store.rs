@@ -11,7 +11,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
-use super::loads::{ROWS, ReadThenWrite, RowId, RowWrite, Table};
+use super::loads::{ROWS, ReadThenWrite, RowId, Table};
 use crate::Result;
 use crate::servers::{ServerSetup, Servers};
 
@@ -95,15 +95,6 @@ impl KvorumStore {
         Ok(values(read.value)?)
     }
 
-    pub async fn read_one(&self, row: RowId) -> Result<i64> {
-        let record = self.client.get(key(row)).await?.ok_or("a row is missing")?;
-        Ok(record.counter()?)
-    }
-
-    pub async fn write_one(&self, write: RowWrite) -> Result<()> {
-        self.put(write.row, write.value.to_string().into()).await
-    }
-
     pub async fn scan(&self, first: RowId, count: u64) -> Result<Vec<i64>> {
         let last = first.table.row(first.number + count - 1);
         let mut values = Vec::new();
@@ -143,8 +134,7 @@ impl KvorumStore {
             rows.iter()
                 .try_for_each(|row| txn.put(key(*row), value.clone()))
         };
-        // The baseline has another protocol for automatic locks.
-        self.client.transaction().optimistic().run(write).await?;
+        self.client.transact(write).await?;
         Ok(())
     }
 

@@ -6,7 +6,6 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::index::sample;
 
-use super::etcd_store::EtcdStore;
 use super::kvorum_store::KvorumStore;
 use super::postgres_store::PostgresStore;
 use crate::Result;
@@ -19,7 +18,6 @@ const HOT_ACCOUNTS: u64 = 10;
 const COUNTERS: u64 = 10;
 const LINES_PER_ORDER: u64 = 10;
 const SCANNED_ROWS: u64 = 100;
-/// etcd allows 128 operations in a transaction.
 const POPULATED_ROWS_PER_TXN: usize = 125;
 const BALANCE: i64 = 1000;
 const STOCK: i64 = 1_000_000;
@@ -81,7 +79,6 @@ pub struct ReadThenWrite<'a> {
 
 pub enum Store {
     Kvorum(Box<KvorumStore>),
-    Etcd(Box<EtcdStore>),
     Postgres(Box<PostgresStore>),
 }
 
@@ -89,7 +86,6 @@ impl Store {
     pub fn cpu_time(&self) -> Result<Duration> {
         match self {
             Self::Kvorum(store) => store.servers.cpu_time(),
-            Self::Etcd(store) => store.servers.cpu_time(),
             Self::Postgres(store) => store.cpu_time(),
         }
     }
@@ -98,7 +94,6 @@ impl Store {
     async fn transact(&self, client: usize, txn: ReadThenWrite<'_>) -> Result<()> {
         match self {
             Self::Kvorum(store) => store.transact(txn).await,
-            Self::Etcd(store) => store.transact(client, txn).await,
             Self::Postgres(store) => store.transact(client, txn).await,
         }
     }
@@ -106,25 +101,7 @@ impl Store {
     async fn read(&self, client: usize, rows: &[RowId]) -> Result<Vec<i64>> {
         match self {
             Self::Kvorum(store) => store.read(rows).await,
-            Self::Etcd(store) => store.read(client, rows).await,
             Self::Postgres(store) => store.read(client, rows).await,
-        }
-    }
-
-    async fn read_one(&self, client: usize, row: RowId) -> Result<i64> {
-        match self {
-            Self::Kvorum(store) => store.read_one(row).await,
-            Self::Etcd(store) => store.read_one(client, row).await,
-            Self::Postgres(store) => store.read_one(client, row).await,
-        }
-    }
-
-    /// Overwrites an existing row.
-    async fn write_one(&self, client: usize, write: RowWrite) -> Result<()> {
-        match self {
-            Self::Kvorum(store) => store.write_one(write).await,
-            Self::Etcd(store) => store.write_one(client, write).await,
-            Self::Postgres(store) => store.write_one(client, write).await,
         }
     }
 
@@ -132,7 +109,6 @@ impl Store {
     async fn scan(&self, client: usize, first: RowId, count: u64) -> Result<Vec<i64>> {
         match self {
             Self::Kvorum(store) => store.scan(first, count).await,
-            Self::Etcd(store) => store.scan(client, first, count).await,
             Self::Postgres(store) => store.scan(client, first, count).await,
         }
     }
@@ -140,7 +116,7 @@ impl Store {
     fn kvorum(&self) -> Result<&KvorumStore> {
         match self {
             Self::Kvorum(store) => Ok(store),
-            Self::Etcd(_) | Self::Postgres(_) => Err("this load runs only on kvorum".into()),
+            Self::Postgres(_) => Err("this load runs only on kvorum".into()),
         }
     }
 }
@@ -154,8 +130,6 @@ pub enum TxnLoad {
     HotTransfer,
     LockingTransfer,
     Order,
-    ReadOne,
-    WriteOne,
     ReadTen,
     Scan,
 }
@@ -179,8 +153,6 @@ impl TxnLoad {
             Self::HotTransfer => "ten hot accounts",
             Self::LockingTransfer => "ten hot accounts with locking reads",
             Self::Order => "order",
-            Self::ReadOne => "read of one key",
-            Self::WriteOne => "write of one key",
             Self::ReadTen => "read of ten keys",
             Self::Scan => "scan of 100 rows",
         }
@@ -237,17 +209,6 @@ impl TxnLoad {
                     &choose(Table::Item, LINES_PER_ORDER, random),
                 )
                 .await
-            }
-            Self::ReadOne => {
-                let row = Table::Item.row(random.random_range(0..ROWS));
-                expect_prices(&[store.read_one(client, row).await?], 1)
-            }
-            Self::WriteOne => {
-                // All systems store a new version, although the value is the same. The invariants still hold.
-                let row = Table::Stock.row(random.random_range(0..ROWS));
-                store
-                    .write_one(client, RowWrite { row, value: STOCK })
-                    .await
             }
             Self::ReadTen => expect_prices(
                 &store.read(client, &choose(Table::Item, 10, random)).await?,
@@ -381,7 +342,6 @@ pub async fn populate(store: &Store) -> Result<()> {
     }
     match store {
         Store::Kvorum(store) => store.write_blobs().await,
-        Store::Etcd(_) => Ok(()),
         Store::Postgres(store) => store.analyze().await,
     }
 }

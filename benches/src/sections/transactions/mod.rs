@@ -1,11 +1,7 @@
 //! The section `transactions`: the servers' CPU time for transactions, in kvorum and in a replicated PostgreSQL.
-//!
-//! The section [`overview`] uses the same stores and loads.
 
-mod etcd_store;
 mod kvorum_store;
 mod loads;
-pub mod overview;
 mod postgres_store;
 
 use std::collections::BTreeMap;
@@ -54,69 +50,27 @@ pub struct Goal {
     load: TxnLoad,
     own: Cluster,
     other: Cluster,
-    /// The ratio at the baseline. The ratios to PostgreSQL were measured with Python clients.
-    pub earlier: &'static str,
     pub limit: f64,
 }
 
-const fn goal(
-    load: TxnLoad,
-    own: Cluster,
-    other: Cluster,
-    earlier: &'static str,
-    limit: f64,
-) -> Goal {
+const fn goal(load: TxnLoad, own: Cluster, other: Cluster, limit: f64) -> Goal {
     Goal {
         load,
         own,
         other,
-        earlier,
         limit,
     }
 }
 
-pub const GOALS: [Goal; 11] = [
-    goal(
-        TxnLoad::TwoPuts,
-        THREE_SHARDS,
-        Cluster::Baseline { shards: 3 },
-        "1",
-        0.45,
-    ),
-    goal(TxnLoad::TwoPuts, THREE_SHARDS, ONE_SHARD, "4.3", 2.0),
-    goal(TxnLoad::Transfer, ONE_SHARD, Cluster::Postgres, "0.9", 0.5),
-    goal(TxnLoad::Order, ONE_SHARD, Cluster::Postgres, "0.9", 0.5),
-    goal(
-        TxnLoad::Transfer,
-        THREE_SHARDS,
-        Cluster::Postgres,
-        "1.8",
-        1.0,
-    ),
-    goal(
-        TxnLoad::HotTransfer,
-        THREE_SHARDS,
-        Cluster::Postgres,
-        "3.8",
-        1.5,
-    ),
-    goal(TxnLoad::Order, THREE_SHARDS, Cluster::Postgres, "4.7", 1.5),
-    goal(TxnLoad::ReadTen, ONE_SHARD, Cluster::Postgres, "2.4", 1.0),
-    goal(TxnLoad::Scan, ONE_SHARD, Cluster::Postgres, "2.2", 1.0),
-    goal(
-        TxnLoad::Put,
-        ONE_SHARD,
-        Cluster::Baseline { shards: 1 },
-        "1",
-        1.0,
-    ),
-    goal(
-        TxnLoad::Get,
-        ONE_SHARD,
-        Cluster::Baseline { shards: 1 },
-        "1",
-        1.15,
-    ),
+pub const GOALS: [Goal; 8] = [
+    goal(TxnLoad::TwoPuts, THREE_SHARDS, ONE_SHARD, 2.0),
+    goal(TxnLoad::Transfer, ONE_SHARD, Cluster::Postgres, 0.5),
+    goal(TxnLoad::Order, ONE_SHARD, Cluster::Postgres, 0.5),
+    goal(TxnLoad::Transfer, THREE_SHARDS, Cluster::Postgres, 1.0),
+    goal(TxnLoad::HotTransfer, THREE_SHARDS, Cluster::Postgres, 1.5),
+    goal(TxnLoad::Order, THREE_SHARDS, Cluster::Postgres, 1.5),
+    goal(TxnLoad::ReadTen, ONE_SHARD, Cluster::Postgres, 1.0),
+    goal(TxnLoad::Scan, ONE_SHARD, Cluster::Postgres, 1.0),
 ];
 
 impl Goal {
@@ -142,11 +96,13 @@ fn comparisons(load: TxnLoad) -> Vec<[Cluster; 2]> {
             [THREE_SHARDS, Cluster::Postgres],
         ];
     }
-    GOALS
-        .iter()
-        .filter(|goal| goal.load == load)
-        .map(|goal| [goal.own, goal.other])
-        .collect()
+    match load {
+        TxnLoad::TwoPuts => vec![
+            [THREE_SHARDS, Cluster::Baseline { shards: 3 }],
+            [THREE_SHARDS, ONE_SHARD],
+        ],
+        _ => vec![[ONE_SHARD, Cluster::Baseline { shards: 1 }]],
+    }
 }
 
 /// A cluster, and the number of orders that it has acknowledged.
@@ -164,8 +120,7 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
 
 async fn run_loads(loads: &[TxnLoad], options: &BenchOptions, results: &mut Results) -> Result<()> {
     let is_selected = |load, [own, other]: [Cluster; 2]| {
-        let has_program =
-            options.transactions_baseline.is_some() || !matches!(other, Cluster::Baseline { .. });
+        let has_program = options.baseline.is_some() || !matches!(other, Cluster::Baseline { .. });
         has_program && options.selects(BenchSection::Transactions, &ratio_name(load, own, other))
     };
     let mut running: BTreeMap<Cluster, RunningCluster> = BTreeMap::new();
@@ -197,10 +152,8 @@ async fn run_loads(loads: &[TxnLoad], options: &BenchOptions, results: &mut Resu
     }
 
     for (cluster, RunningCluster { store, orders }) in &running {
-        if !matches!(cluster, Cluster::Baseline { .. }) {
-            let checked = loads::check_invariants(store, *orders).await;
-            checked.map_err(|error| format!("{}: {error}", cluster.name()))?;
-        }
+        let checked = loads::check_invariants(store, *orders).await;
+        checked.map_err(|error| format!("{}: {error}", cluster.name()))?;
     }
     Ok(())
 }
@@ -211,10 +164,7 @@ async fn start(cluster: Cluster, options: &BenchOptions) -> Result<RunningCluste
             Store::Kvorum(Box::new(KvorumStore::start(&options.kvorum, shards).await?))
         }
         Cluster::Baseline { shards } => {
-            let program = options
-                .transactions_baseline
-                .as_ref()
-                .ok_or("there is no baseline")?;
+            let program = options.baseline.as_ref().ok_or("there is no baseline")?;
             Store::Kvorum(Box::new(KvorumStore::start(program, shards).await?))
         }
         Cluster::Postgres => Store::Postgres(Box::new(PostgresStore::start(SQL_CLIENTS).await?)),

@@ -1,4 +1,4 @@
-//! The rows of the section in PostgreSQL: a primary and two standbys, of which one must have synced each commit.
+//! The rows of the section in PostgreSQL.
 //!
 //! All statements are prepared. A transaction has one statement for its reads and one for its writes. `BEGIN` and
 //! `COMMIT` are pipelined with them, so it needs two round trips from its client, as in kvorum. A single statement
@@ -7,16 +7,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use kvorum_launcher::Postgres;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, Row, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::loads::{ReadThenWrite, RowId, RowWrite};
+use super::loads::{ReadThenWrite, RowId};
 use crate::Result;
-use crate::servers::{cpu_time_with_children, wait_for};
+use crate::replicated_postgres::ReplicatedPostgres;
 
-const STANDBYS: usize = 2;
 /// The id of a row is its table times this, plus its number.
 const IDS_PER_TABLE: u64 = 1_000_000_000_000;
 
@@ -24,16 +22,12 @@ const READ: &str = "SELECT id, value FROM bench WHERE id = ANY($1)";
 const LOCK: &str = "SELECT id, value FROM bench WHERE id = ANY($1) ORDER BY id FOR UPDATE";
 const WRITE: &str = "INSERT INTO bench SELECT * FROM unnest($1::bigint[], $2::bigint[]) \
                      ON CONFLICT (id) DO UPDATE SET value = excluded.value";
-const READ_ONE: &str = "SELECT value FROM bench WHERE id = $1";
-const WRITE_ONE: &str = "UPDATE bench SET value = $2 WHERE id = $1";
 const SCAN: &str = "SELECT id, value FROM bench WHERE id >= $1 AND id < $2 ORDER BY id";
 
 pub struct PostgresStore {
-    pub version: String,
     /// One for each client.
     sessions: Vec<Session>,
-    /// The primary comes last, so that it is stopped last.
-    servers: Vec<Postgres>,
+    servers: ReplicatedPostgres,
 }
 
 struct Session {
@@ -41,8 +35,6 @@ struct Session {
     read: Statement,
     lock: Statement,
     write: Statement,
-    read_one: Statement,
-    write_one: Statement,
     scan: Statement,
     _connection: AbortOnDropHandle<Result<(), tokio_postgres::Error>>,
 }
@@ -78,8 +70,6 @@ impl Session {
             read: client.prepare(READ).await?,
             lock: client.prepare(LOCK).await?,
             write: client.prepare(WRITE).await?,
-            read_one: client.prepare(READ_ONE).await?,
-            write_one: client.prepare(WRITE_ONE).await?,
             scan: client.prepare(SCAN).await?,
             client,
             _connection,
@@ -123,49 +113,18 @@ impl Session {
 
 impl PostgresStore {
     pub async fn start(clients: usize) -> Result<Self> {
-        let primary = Postgres::start().await?;
-        // Formatting and writing a message for each conflict would cost CPU time.
-        primary
-            .sql("ALTER SYSTEM SET log_min_messages = fatal")
-            .await?;
-        primary
-            .sql("CREATE TABLE bench (id bigint PRIMARY KEY, value bigint NOT NULL)")
-            .await?;
-        let mut servers = Vec::new();
-        for _ in 0..STANDBYS {
-            servers.push(primary.start_standby().await?);
-        }
-        primary
-            .sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
-            .await?;
-        primary.sql("SELECT pg_reload_conf()").await?;
-        wait_for("PostgreSQL's standbys", async || {
-            let count = primary
-                .sql("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
-                .await?;
-            Ok((count == STANDBYS.to_string()).then_some(()))
-        })
-        .await?;
-        let version = primary.sql("SHOW server_version").await?;
-        eprintln!("PostgreSQL {version}");
-
+        let servers = ReplicatedPostgres::start(&[]).await?;
+        let create = "CREATE TABLE bench (id bigint PRIMARY KEY, value bigint NOT NULL)";
+        servers.primary.sql(create).await?;
         let mut sessions = Vec::new();
         for _ in 0..clients {
-            sessions.push(Session::open(&primary.url()).await?);
+            sessions.push(Session::open(&servers.primary.url()).await?);
         }
-        servers.push(primary);
-        Ok(Self {
-            version,
-            sessions,
-            servers,
-        })
+        Ok(Self { sessions, servers })
     }
 
     pub fn cpu_time(&self) -> Result<Duration> {
-        let of_server = |server: &Postgres| {
-            cpu_time_with_children(server.pid().ok_or("PostgreSQL has stopped")?)
-        };
-        self.servers.iter().map(of_server).sum()
+        Ok(self.servers.cpu_times()?.iter().sum())
     }
 
     pub async fn analyze(&self) -> Result<()> {
@@ -184,28 +143,6 @@ impl PostgresStore {
         let session = &self.sessions[client];
         let ids: Vec<i64> = rows.iter().copied().map(id_of).collect();
         values_of(&ids, &session.client.query(&session.read, &[&ids]).await?)
-    }
-
-    pub async fn read_one(&self, client: usize, row: RowId) -> Result<i64> {
-        let session = &self.sessions[client];
-        let found = session
-            .client
-            .query_one(&session.read_one, &[&id_of(row)])
-            .await?;
-        Ok(found.get(0))
-    }
-
-    pub async fn write_one(&self, client: usize, write: RowWrite) -> Result<()> {
-        let session = &self.sessions[client];
-        let id = id_of(write.row);
-        let updated = session
-            .client
-            .execute(&session.write_one, &[&id, &write.value])
-            .await?;
-        if updated == 0 {
-            return Err("a row is missing".into());
-        }
-        Ok(())
     }
 
     pub async fn scan(&self, client: usize, first: RowId, count: u64) -> Result<Vec<i64>> {

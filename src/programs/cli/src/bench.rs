@@ -31,7 +31,8 @@ const LOAD_IN_FLIGHT: usize = 256;
 
 /// The key with this name after the prefix shows that the numbered keys belong to benchmarks.
 const MARKER: &str = "~bench";
-const KEY_DIGITS: usize = 12;
+const ZEROS: &str = "000000000000";
+const KEY_DIGITS: usize = ZEROS.len();
 
 const EXAMPLES: &str = "\
 Examples:
@@ -107,6 +108,9 @@ pub struct Args {
     /// Don't write the keys before the measurement. Use this if an earlier run has already written them.
     #[arg(long)]
     no_load: bool,
+    /// The seed for choosing keys and values. The default is random, so that several processes choose different ones.
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
     #[command(flatten)]
     reads: ReadArgs,
 }
@@ -189,10 +193,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if loads_keys {
         run.write_all_keys().await?;
     }
+    let mut seeds = SmallRng::seed_from_u64(args.seed.unwrap_or_else(rand::random));
     let started = Instant::now();
     let end = started + Duration::from_secs(args.seconds);
     let mut clients: JoinSet<_> = (0..args.clients)
-        .map(|seed| run.clone().run_client(seed.into(), end))
+        .map(|_| run.clone().run_client(seeds.random(), end))
         .collect();
     let mut total = BenchStats::new();
     while let Some(joined) = clients.join_next().await {
@@ -205,7 +210,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
 impl BenchRun {
     fn key(&self, number: u64) -> String {
-        format!("{}{number:0KEY_DIGITS$}", self.args.prefix)
+        // `format!` would pad digit by digit, and allocate several times. That takes 4% of a client's time for a get.
+        let digits = number.to_string();
+        let zeros = ZEROS.get(digits.len()..).unwrap_or_default();
+        [&self.args.prefix, zeros, &digits].concat()
     }
 
     /// Marks the prefix as that of benchmarks. Fails if a workload could overwrite a key that no benchmark has written.
