@@ -88,7 +88,7 @@ async fn the_token_of_an_etcd_client_is_renewed_when_it_is_used() {
     let login: Value = login.parse().expect("JSON");
     let token = login["token"].as_str().expect("a token");
     assert!(
-        token.contains("r3600."),
+        token.contains("r3600n"),
         "the token has no lifetime that restarts: {token}"
     );
     assert_eq!(

@@ -105,7 +105,8 @@ async fn heartbeats_keep_an_idle_call_open_and_silence_ends_it() {
         .await
         .expect("joined")
         .expect_err("the client is silent");
-    assert_eq!(began.elapsed().as_secs(), 19);
+    // The last heartbeat was a second ago. After the silence, the client has another second to close the connection.
+    assert_eq!(began.elapsed().as_secs(), 20);
 
     let (client, mut server) = duplex(1000);
     server.write_all(PREFACE).await.expect("written");

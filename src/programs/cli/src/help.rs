@@ -51,7 +51,7 @@ pub const GROUPS: &[CommandGroup] = &[
     },
     CommandGroup {
         purpose: "Control access",
-        commands: &["cert", "user", "role", "login"],
+        commands: &["cert", "user", "role", "login", "logout"],
     },
     CommandGroup {
         purpose: "Set up your shell",
