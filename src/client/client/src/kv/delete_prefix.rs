@@ -79,7 +79,8 @@ impl Client {
             Err(error) if deleted == 0 => Err(error),
             Err(error) => Err(Error {
                 message: format!(
-                    "{}. {deleted} keys were deleted before the error; call this again to delete the rest",
+                    "{deleted} keys were deleted. To delete the rest, call this again when the cause of this error in the next \
+                     batch is fixed: {}",
                     error.message
                 ),
                 ..error
