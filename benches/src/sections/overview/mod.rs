@@ -95,6 +95,13 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
 
     let mut clusters = Clusters::new(options);
     for clients in all_clients {
+        // PostgreSQL needs about a second to start a process for each of the sharing callers.
+        let seconds = options.length().as_secs();
+        let seconds = if clients == sharing {
+            seconds
+        } else {
+            seconds.div_ceil(2)
+        };
         for &load in OverviewLoad::value_variants() {
             let mut rows = Contender::available(options)
                 .map(|contender| OverviewRow {
@@ -107,7 +114,7 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
             let workload = Workload {
                 load,
                 clients,
-                length: Duration::from_secs(options.length().as_secs().div_ceil(2)),
+                length: Duration::from_secs(seconds),
                 value_bytes: options.value_bytes as usize,
             };
             measure_rounds(&mut clusters, &rows, workload, options, results).await?;
