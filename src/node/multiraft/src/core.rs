@@ -261,6 +261,7 @@ fn log_positions(log_store: &LogStore, replica: &Arc<ReplicaData>) -> LogPositio
         last_index: log_store.last_index.subscribe(),
         applied: replica.watch(),
         needed_index: replica.needed_index.watch(),
+        awaited: replica.needed_index.watch_awaited(),
         followers: Arc::new(ActiveFollowers::new(voters)),
     }
 }

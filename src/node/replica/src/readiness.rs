@@ -192,7 +192,7 @@ impl Replica {
 
         // The call above has raised the needed index for this read. More reads are likely to follow, so also keep the
         // changes in the entries after `index` from being delayed.
-        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(*index)))
+        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(from, *index)))
     }
 
     /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.

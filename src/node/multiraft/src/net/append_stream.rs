@@ -21,7 +21,7 @@ use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::append_window::AppendWindow;
 use super::send_times::LogPositions;
@@ -31,10 +31,6 @@ use crate::transport::{self, AppendCall, CallError};
 use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_types::{NodeId, codec};
-
-/// How long to hold a request that only has a new commit index. This delays only follower reads that need the newly
-/// committed entry.
-const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 pub(crate) type AppendResult =
     Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -50,7 +46,7 @@ enum StreamEvent {
     PermitAcquired(AppendRequest, BytePermit),
     /// The next request from openraft, or `None` after the last one.
     Input(Option<AppendRequest>),
-    /// No request has replaced the held one in time.
+    /// The held request must be sent.
     HoldExpired,
     /// The oldest request has had no response for too long.
     Stalled,
@@ -91,7 +87,7 @@ where
                 () = &mut batch_wait, if awaits_batch => StreamEvent::BatchDue,
                 (request, permit) = &mut permit_wait, if awaits_permit => StreamEvent::PermitAcquired(request, permit),
                 request = input.next(), if takes_input => StreamEvent::Input(request),
-                () = sleep_until(held_since + COMMIT_HOLD), if window.held.is_some() => StreamEvent::HoldExpired,
+                () = positions.end_of_hold(follower, held_since, window.sent), if window.held.is_some() => StreamEvent::HoldExpired,
                 () = timer.expired(), if awaits_response => StreamEvent::Stalled,
             };
 

@@ -17,13 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::active_followers::ActiveFollowers;
 use crate::ApplyProgress;
+use crate::storage::needed_index::AwaitedIndexes;
 use kvorum_raft_log::entry::LogId;
 use kvorum_types::NodeId;
 
+/// How long to hold a request that only has a new commit index, unless a read on the follower waits for it.
+const COMMIT_HOLD: Duration = Duration::from_millis(2);
 /// How long to hold entries that nobody needs. The entries of a shard with busy workers are several milliseconds apart.
 const UNNEEDED_HOLD: Duration = Duration::from_millis(40);
 /// If the other replicas need longer than this for a small entry, a spare follower gets it, too.
@@ -44,6 +47,7 @@ pub(crate) struct LogPositions {
     pub applied: watch::Receiver<ApplyProgress>,
     /// The last entry for which readers on followers may be waiting.
     pub needed_index: watch::Receiver<u64>,
+    pub awaited: watch::Receiver<AwaitedIndexes>,
     pub followers: Arc<ActiveFollowers>,
 }
 
@@ -107,6 +111,22 @@ impl LogPositions {
         if is_spare { Some(limits) } else { None }
     }
 
+    /// Waits until a request that only has a new commit index must be sent, because no entries have replaced it.
+    pub(super) async fn end_of_hold(
+        &self,
+        follower: NodeId,
+        held_since: Instant,
+        sent: SentPosition,
+    ) {
+        let mut awaited = self.awaited.clone();
+        let is_awaited = awaited.wait_for(|all| {
+            all.get(&follower)
+                .is_some_and(|index| *index > sent.commit_index)
+        });
+        // The hold ends with the timeout, too.
+        timeout_at(held_since + COMMIT_HOLD, is_awaited).await.ok();
+    }
+
     /// Waits until a spare follower must get its next request.
     pub(super) async fn end_of_batch(&self, limits: SpareLimits, sent: SentPosition) {
         let Self {
@@ -114,6 +134,7 @@ impl LogPositions {
             mut applied,
             mut needed_index,
             followers,
+            ..
         } = self.clone();
         // Follows the new entries until the batch is full, or until one of them is not applied in time.
         let full_or_late = async {
@@ -143,6 +164,7 @@ impl LogPositions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::needed_index::NeededIndex;
     use kvorum_raft_log::entry::LeaderId;
 
     const SENT: SentPosition = SentPosition {
@@ -158,15 +180,17 @@ mod tests {
         });
         let last = watch::channel(last);
         let needed = watch::channel(needed);
+        let awaited = watch::Sender::default();
         let followers = Arc::new(ActiveFollowers::new(|| [1, 2, 3].map(NodeId).to_vec()));
         (
             LogPositions {
                 last_index: last.1,
                 applied: applied.1,
                 needed_index: needed.1,
+                awaited: awaited.subscribe(),
                 followers,
             },
-            (last.0, applied.0, needed.0),
+            (last.0, applied.0, needed.0, awaited),
         )
     }
 
@@ -194,6 +218,26 @@ mod tests {
             [(7, 0), (7, 256), (7, 257), (8, 0)].map(is_spare),
             [true, true, false, false]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_is_held_unless_a_read_on_its_follower_waits_for_it() {
+        for (reader, index, expected_ms) in [(2, 10, 1), (2, 9, 2), (3, 10, 2)] {
+            let needed = NeededIndex::default();
+            let (mut positions, _senders) = positions(10, 10, 10);
+            positions.awaited = needed.watch_awaited();
+            let began = Instant::now();
+            let read = async {
+                sleep_until(began + Duration::from_millis(1)).await;
+                needed.note_reader(NodeId(reader), index);
+            };
+            tokio::join!(positions.end_of_hold(NodeId(2), began, SENT), read);
+            assert_eq!(
+                began.elapsed().as_millis(),
+                expected_ms,
+                "{reader}, {index}"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ pub(super) mod bootstrap;
 pub(super) mod installation;
 pub(super) mod kept_ranges;
 pub(super) mod key_subscribers;
-mod needed_index;
+pub(crate) mod needed_index;
 pub(super) mod offline_replica;
 pub(super) mod records;
 pub(super) mod removed_replicas;

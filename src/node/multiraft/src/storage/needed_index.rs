@@ -15,7 +15,11 @@
 //!
 //! A *read index* is the position up to which a follower must apply the log before it serves a read. A follower with
 //! subscribers of the changelog asks for one regularly, so that its entries remain needed. This is an *announcement*.
+//!
+//! The *awaited index* of a follower is the read index that it has last got for a client. That client is certainly waiting, so the
+//! leader also sends the commit of this entry at once.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -34,9 +38,13 @@ struct Announcement {
     applied_index: u64,
 }
 
+/// The awaited index of each follower that has served a read.
+pub(crate) type AwaitedIndexes = BTreeMap<NodeId, u64>;
+
 #[derive(Default)]
 pub struct NeededIndex {
     index: watch::Sender<u64>,
+    awaited: watch::Sender<AwaitedIndexes>,
     /// On a leader: all changes up to this index are needed.
     readers_until: AtomicU64,
     /// Used only on a follower.
@@ -57,7 +65,13 @@ impl NeededIndex {
 
     /// Notes that a follower has asked for the read index, which was `index`. It may read again, so the changes in the
     /// next `READER_ENTRIES` entries count as needed.
-    pub fn note_reader(&self, index: u64) {
+    pub fn note_reader(&self, follower: NodeId, index: u64) {
+        self.awaited.send_if_modified(|all| {
+            let awaited = all.entry(follower).or_default();
+            let is_higher = index > *awaited;
+            *awaited = index.max(*awaited);
+            is_higher
+        });
         self.readers_until
             .fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
     }
@@ -113,6 +127,10 @@ impl NeededIndex {
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
     }
+
+    pub(crate) fn watch_awaited(&self) -> watch::Receiver<AwaitedIndexes> {
+        self.awaited.subscribe()
+    }
 }
 
 #[cfg(test)]
@@ -145,7 +163,7 @@ mod tests {
     fn changes_are_needed_only_soon_after_a_follower_has_read() {
         let needed = NeededIndex::default();
         assert!(!is_needed(&needed, 2, 1));
-        needed.note_reader(2);
+        needed.note_reader(NodeId(2), 2);
         assert!(!is_needed(&needed, 3, 0));
         assert_eq!(
             [4, 258, 259].map(|index| is_needed(&needed, index, 1)),

@@ -190,6 +190,7 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
     let positions = LogPositions {
         applied,
         needed_index: last_index.clone(),
+        awaited: tokio::sync::watch::Sender::default().subscribe(),
         last_index,
         followers,
     };
