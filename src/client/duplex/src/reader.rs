@@ -16,8 +16,8 @@ use crate::{DATA, HEAD, HEADER_BYTES, HEARTBEAT, PREFACE};
 /// The size of the buffer. A HEAD frame must fit into it.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// The last part of the time limit for silence. It has a timer of its own, so that a process that was paused first reads what
-/// has arrived.
-const LAST_CHANCE: Duration = Duration::from_millis(500);
+/// has arrived, and gets the answer to its next heartbeat.
+const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 pub enum Received {
     /// The part of a DATA frame that has arrived. It shares the reader's buffer, so copy it instead of keeping it.
@@ -42,6 +42,11 @@ impl FrameReader {
             missing_bytes: 0,
             silence: SilenceTimer::new(silence_limit),
         }
+    }
+
+    /// Returns since when the reader has been waiting for data, or `None` if it doesn't wait.
+    pub fn silent_since(&self) -> Option<Instant> {
+        self.silence.silent_since
     }
 
     /// Fails as soon as a byte differs from the preface.

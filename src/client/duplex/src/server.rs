@@ -1,6 +1,7 @@
 //! The side of a duplex connection that serves its call.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -8,21 +9,26 @@ use futures::future::{AbortHandle, Abortable};
 use futures::{StreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response, Version};
 
 use crate::reader::{FrameReader, Received};
 use crate::socket::{SharedSocket, Socket};
-use crate::writer::{FrameWriter, REQUEST_HEARTBEAT_INTERVAL};
+use crate::writer::FrameWriter;
 
-/// How often a node sends a heartbeat. It lets a client notice soon that the node's machine has lost power.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-const SILENCE_LIMIT: Duration = REQUEST_HEARTBEAT_INTERVAL.saturating_mul(4);
+/// The shortest time between two heartbeats of a node. Without them, a client soon notices that the node's machine has lost
+/// power, or that its own data no longer arrives.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+const SILENCE_LIMIT: Duration = Duration::from_secs(20);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client has to close its side after the end of the call.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last [`FrameReader::silent_since`] of a request.
+type SilentSince = Arc<Mutex<Option<Instant>>>;
 
 /// Serves the call of a connection, whose preface has not been read yet.
 ///
@@ -49,9 +55,10 @@ where
     let head = timeout(HEAD_TIMEOUT, read_head).await.map_err(late)??;
 
     let (cancel, cancellation) = AbortHandle::new_pair();
+    let silent_since = SilentSince::default();
     let mut request = Request::post(head.path)
         .version(Version::HTTP_2)
-        .body(request_body(reader, cancel))
+        .body(request_body(reader, silent_since.clone(), cancel))
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     *request.headers_mut() = head.metadata;
 
@@ -60,8 +67,19 @@ where
         ResponsePart::Metadata(metadata) => writer.push_head("", metadata),
         ResponsePart::Data(data) => writer.push_data(data),
     };
+
+    // A heartbeat confirms that something has arrived since the previous one. While the handler doesn't read, the node
+    // can't tell, and sends it anyway.
+    let mut sent_at = Instant::now();
+    let is_heartbeat_due = || {
+        let is_due = silent_since.lock().is_none_or(|since| since >= sent_at);
+        if is_due {
+            sent_at = Instant::now();
+        }
+        is_due
+    };
     Abortable::new(
-        writer.send_each(parts, HEARTBEAT_INTERVAL, push),
+        writer.send_each(parts, HEARTBEAT_INTERVAL, is_heartbeat_due, push),
         cancellation,
     )
     .await
@@ -73,12 +91,14 @@ where
 }
 
 /// Returns the body of the request. When the connection fails, it also cancels the call.
-fn request_body(mut reader: FrameReader, cancel: AbortHandle) -> Body {
+fn request_body(mut reader: FrameReader, silent_since: SilentSince, cancel: AbortHandle) -> Body {
     Body::new(StreamBody::new(stream::poll_fn(move |context| {
         if cancel.is_aborted() {
             return std::task::Poll::Ready(None);
         }
-        reader.poll_next(context).map(|received| {
+        let polled = reader.poll_next(context);
+        *silent_since.lock() = reader.silent_since();
+        polled.map(|received| {
             let status = match received {
                 Ok(Received::Data(data)) => return Some(Ok(Frame::data(data))),
                 Ok(Received::Head(_)) => Status::invalid_argument("a request has only one head"),

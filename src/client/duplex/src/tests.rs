@@ -98,14 +98,14 @@ async fn heartbeats_keep_an_idle_call_open_and_silence_ends_it() {
     tokio::select! {
         _ = writer.send_messages(futures::stream::pending::<()>()) => panic!("the sending has ended"),
         read = next(&mut reader) => panic!("{read:?}"),
-        () = tokio::time::sleep(Duration::from_secs(601)) => {}
+        () = tokio::time::sleep(Duration::from_millis(600_700)) => {}
     }
     let began = Instant::now();
     served
         .await
         .expect("joined")
         .expect_err("the client is silent");
-    // The last heartbeat was a second ago. After the silence, the client has another second to close the connection.
+    // The last heartbeat was 0.7 s ago. After the silence, the client has another second to close the connection.
     assert_eq!(began.elapsed().as_secs(), 20);
 
     let (client, mut server) = duplex(1000);
@@ -120,6 +120,40 @@ async fn heartbeats_keep_an_idle_call_open_and_silence_ends_it() {
         .expect_err("the node is silent");
     assert!(status.message().contains("nothing for 3s"), "{status}");
     assert_eq!(began.elapsed().as_secs(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_soon_notices_that_its_data_no_longer_arrives() {
+    let (_writer, mut reader, _served) = call(1000, |request| echo(request, usize::MAX)).await;
+    reader.metadata().await.expect("accepted");
+    let began = Instant::now();
+    next(&mut reader).await.expect_err("no heartbeats");
+    assert!(began.elapsed() <= SILENCE_LIMIT + Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_survives_a_pause_of_its_client_and_a_handler_that_does_not_read() {
+    let never_reads = |request: Request<Body>| {
+        let frames = futures::stream::pending().chain(BodyStream::new(request.into_body()));
+        Response::new(Body::new(StreamBody::new(frames)))
+    };
+    let reads = |request| echo(request, usize::MAX);
+    for handle in [never_reads, reads] {
+        let (mut writer, mut reader, _served) = call(1000, handle).await;
+        reader.metadata().await.expect("accepted");
+        let mut read = std::pin::pin!(next(&mut reader));
+        let waited = tokio::time::timeout(Duration::from_millis(1700), &mut read).await;
+        assert!(waited.is_err());
+
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        writer.push_heartbeat();
+        writer.flush().await.expect("sent");
+        tokio::select! {
+            _ = writer.send_messages(futures::stream::pending::<()>()) => panic!("the sending has ended"),
+            read = read => panic!("{read:?}"),
+            () = tokio::time::sleep(Duration::from_secs(60)) => {}
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,8 +16,8 @@ use crate::head::Head;
 use crate::socket::SharedSocket;
 use crate::{DATA, HEAD, HEADER_BYTES, HEARTBEAT, PREFACE};
 
-/// How often a client sends a heartbeat. A node closes the connection after several times this interval of silence.
-pub const REQUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a client sends a heartbeat. The node answers it with one of its own.
+pub const REQUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A larger buffer is freed when it has been sent.
 const KEPT_BUFFER_BYTES: usize = 16 * 1024;
 
@@ -96,16 +96,22 @@ impl FrameWriter {
         &mut self,
         messages: impl Stream<Item = impl Message>,
     ) -> io::Result<()> {
-        self.send_each(messages, REQUEST_HEARTBEAT_INTERVAL, Self::push_message)
-            .await
+        self.send_each(
+            messages,
+            REQUEST_HEARTBEAT_INTERVAL,
+            || true,
+            Self::push_message,
+        )
+        .await
     }
 
-    /// Sends the frames that `push` adds for each item, and heartbeats. The next item is requested only when the socket has
+    /// Sends the frames that `push` adds for each item, and a heartbeat after each interval if it `is_due`. The next item is requested only when the socket has
     /// accepted the previous one, which is kept until then.
     pub(crate) async fn send_each<T>(
         &mut self,
         items: impl Stream<Item = T>,
         heartbeat_interval: Duration,
+        mut is_due: impl FnMut() -> bool,
         mut push: impl FnMut(&mut Self, &T),
     ) -> io::Result<()> {
         let mut items = pin!(items);
@@ -120,8 +126,10 @@ impl FrameWriter {
                 }
                 () = &mut heartbeat => {
                     heartbeat.as_mut().reset(Instant::now() + heartbeat_interval);
-                    self.push_heartbeat();
-                    self.flush().await?;
+                    if is_due() {
+                        self.push_heartbeat();
+                        self.flush().await?;
+                    }
                 }
             }
         }
