@@ -82,6 +82,7 @@ fn replies(data: &[u8]) -> bool {
         }
         Reply::ScanPage(page) => page
             .rows
+            .into_decoded()
             .into_iter()
             .all(|row| convert::row_from_proto(row).is_ok()),
         Reply::ChangesPage(page) => {

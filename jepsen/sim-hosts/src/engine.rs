@@ -307,7 +307,7 @@ impl View for NumberedView<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let mut rest = Some(bounds(range));
-        Box::new(std::iter::from_fn(move || {
+        RowIter::from_rows(std::iter::from_fn(move || {
             let row =
                 self.engine
                     .rows

@@ -28,6 +28,11 @@ pub fn generate(out: &Path) -> Result<()> {
     config.boxed(".kvorum.v1.SessionReply.reply.changes_page");
     config.boxed(".kvorum.v1.SessionReply.reply.saga");
     config.boxed(".kvorum.v1.SessionRequest.request.saga");
+    // A node encodes the rows of a page while it reads them.
+    config.extern_path(
+        ".kvorum.v1.ScanPageReply",
+        "crate::page_reply::ScanPageReply",
+    );
     // `Debug` must not print passwords and tokens.
     config.skip_debug(
         [

@@ -26,6 +26,7 @@ pub mod json;
 mod key;
 pub mod limits;
 mod named_enum;
+mod page_rows;
 mod parse;
 mod printable;
 mod read;
@@ -58,6 +59,7 @@ pub use error::{
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
 pub use key::{Direction, KeyPrefix, KeyRange, is_valid_name, key_after, prefix_end};
+pub use page_rows::{PageRows, RecordMetadata};
 pub use printable::{escaped_text, printable, quoted_key, tuple_or_text};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
 pub use record::{Condition, Expect, Record, VersionOrigin};

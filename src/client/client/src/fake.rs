@@ -21,8 +21,8 @@ use kvorum_protocol::v1::{self, session_request};
 use kvorum_types::codec::keyspace::{strip_user, user_key};
 use kvorum_types::{
     BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, Expiry, KeyRange, LeaderHint,
-    Moved, NodeId, Operation, Outcome, ReadAt, ReadLevel, Record, ReplicaRole, RequestId, Result,
-    ShardDescriptor, Timestamp, limits,
+    Moved, NodeId, Operation, Outcome, PageRows, ReadAt, ReadLevel, Record, RecordMetadata,
+    ReplicaRole, RequestId, Result, ShardDescriptor, Timestamp, limits,
 };
 
 mod clock;
@@ -491,12 +491,12 @@ impl FakeState {
                 record.value = Bytes::new();
             }
             bytes += (key.len() - 1 + record.value.len()) as u64;
-            let count = reply.rows.len() as u64;
+            let count = reply.rows.count() as u64;
             reply.limited = scan.limit_rows.is_some_and(|limit| count >= limit)
                 || scan
                     .limit_bytes
                     .is_some_and(|limit| bytes > limit && count > 0);
-            if reply.limited || reply.rows.len() == self.page_rows {
+            if reply.limited || reply.rows.count() == self.page_rows {
                 // The next page begins at this key. For a reverse scan, return the key's successor instead,
                 // because the end of a range is exclusive.
                 let mut next = strip_user(&key).expect("a user key").to_vec();
@@ -506,7 +506,9 @@ impl FakeState {
                 reply.next = Some(next.into());
                 return Ok(Reply::ScanPage(reply));
             }
-            reply.rows.push(convert::row_to_proto(key, record)?);
+            reply
+                .rows
+                .add(&key, &record.value, RecordMetadata::of(&record))?;
         }
 
         // The page has covered this shard. If the scan goes beyond it, continue at the shard's boundary.

@@ -1569,27 +1569,6 @@ pub struct ScanPageRequest {
     #[prost(bool, tag = "4")]
     pub with_expired: bool,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ScanPageReply {
-    /// The rows in order.
-    #[prost(message, repeated, tag = "1")]
-    pub rows: ::prost::alloc::vec::Vec<Row>,
-    /// The timestamp of the read. Pass it as `at_ts` in the request for the next page.
-    #[prost(uint64, tag = "2")]
-    pub at_ts: u64,
-    /// The start of the next page, or with `reverse`, its exclusive end. Unset if the range is complete.
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    pub next: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Whether the page ended because `limit_rows` or `limit_bytes` was reached.
-    #[prost(bool, tag = "4")]
-    pub limited: bool,
-    /// Which replica served the page, and how fresh it is.
-    #[prost(message, optional, tag = "5")]
-    pub read_info: ::core::option::Option<ReadInfo>,
-    /// With `count_only`, the number of keys before `next`.
-    #[prost(uint64, tag = "6")]
-    pub count: u64,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimestampRequest {
     #[prost(message, optional, tag = "1")]
@@ -2551,7 +2530,7 @@ pub mod session_reply {
         #[prost(message, tag = "9")]
         Batch(super::BatchReply),
         #[prost(message, tag = "10")]
-        ScanPage(super::ScanPageReply),
+        ScanPage(crate::page_reply::ScanPageReply),
         #[prost(message, tag = "11")]
         Timestamp(super::TimestampReply),
         #[prost(message, tag = "12")]

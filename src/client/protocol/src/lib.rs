@@ -8,6 +8,7 @@
 pub mod convert;
 pub mod feature;
 pub mod lease;
+pub mod page_reply;
 pub mod relay;
 mod secrets;
 pub mod trace;
@@ -16,6 +17,8 @@ pub mod validate;
 /// The public services, generated from `proto/kvorum/v1/`.
 #[allow(clippy::all)]
 pub mod v1 {
+    pub use crate::page_reply::ScanPageReply;
+
     include!("../generated/kvorum.v1.rs");
 }
 

@@ -208,13 +208,16 @@ impl<'v> CommandMeter<'v> {
     fn count_scan<'s>(&'s self, begin: impl FnOnce() -> RowIter<'s>) -> RowIter<'s> {
         // Beginning a scan costs as much as reading a row.
         if let Err(error) = self.count_row(0) {
-            return Box::new(std::iter::once(Err(error)));
+            return RowIter::failed(error);
         }
-        Box::new(begin().map(|row| {
-            let (key, value) = row.inspect_err(|error| self.note_error(error))?;
-            self.count_row(key.len() + value.len())?;
-            Ok((key, value))
-        }))
+        begin().checked(|row| match row {
+            Ok(Some((key, value))) => self.count_row(key.len() + value.len()),
+            Ok(None) => Ok(()),
+            Err(error) => {
+                self.note_error(error);
+                Ok(())
+            }
+        })
     }
 
     fn note_error(&self, error: &Error) {

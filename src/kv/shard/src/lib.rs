@@ -50,6 +50,7 @@ mod garbage;
 mod gc;
 mod invariants;
 mod outcome;
+mod page;
 mod participant;
 mod range_validation;
 mod ranges;
@@ -74,6 +75,10 @@ pub use entry_summary::{EntrySummary, prepared_write};
 pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
+pub use page::{
+    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ScanPage, scan_page,
+    scan_page_as, scan_short_page,
+};
 pub use participant::status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status,
     unfinished_txns,
@@ -83,8 +88,6 @@ pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::split_key::{request_span, split_key_for_load, split_key_for_size};
 pub use read::{
-    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ReadAttempt, ResolvedTxns,
-    ScanPage, TxnVisibility, check_in_history, check_readable, read_key, scan_page,
-    scan_short_page,
+    ReadAttempt, ResolvedTxns, TxnVisibility, check_in_history, check_readable, read_key,
 };
 pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};

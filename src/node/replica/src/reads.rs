@@ -29,7 +29,7 @@ use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
     TxnCounts,
 };
-use kvorum_types::{Error, KeyRange, Record, ReplicaRole, Result, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, PageRows, Record, ReplicaRole, Result, Timestamp, limits};
 
 /// Which replica served a read, and whether it needed the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -140,11 +140,11 @@ impl Replica {
     /// # Errors
     ///
     /// The errors of [`get_at`](Self::get_at).
-    pub async fn scan_page(
+    pub async fn scan_page<R: PageRows + Default + Send + 'static>(
         &self,
         request: PageRequest,
         resolved: ResolvedTxns,
-    ) -> Result<ReadAttempt<ScanPage>> {
+    ) -> Result<ReadAttempt<ScanPage<R>>> {
         consume_page_budget().await;
         let replica = self.group.replica();
         let hold = self
@@ -171,7 +171,7 @@ impl Replica {
         let scan = move || {
             let _hold = hold;
             let (counts, view) = view_for_page(&replica, tier, &request)?;
-            shard::scan_page(&*view, counts, &request, &resolved)
+            shard::scan_page_as(&*view, counts, &request, &resolved)
         };
         self.context.read_limits().pages.run(scan).await
     }
@@ -362,7 +362,7 @@ mod tests {
         let page = || {
             single
                 .replica
-                .scan_page(request.clone(), ResolvedTxns::new())
+                .scan_page::<Vec<_>>(request.clone(), ResolvedTxns::new())
                 .now_or_never()
         };
         assert_eq!(std::iter::from_fn(page).take(1000).flatten().count(), 8);

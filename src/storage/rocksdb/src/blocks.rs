@@ -185,12 +185,7 @@ pub(super) fn scan<'a>(
         let unpacked = block.and_then(|block| block.unpack(&range, direction));
         unpacked.unwrap_or_else(|error| vec![Err(error)])
     });
-
-    // Callers may keep a few rows for a long time, so these must not refer to their blocks.
-    Box::new(rows.map(|row| {
-        let (key, value) = row?;
-        Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
-    }))
+    RowIter::from_rows(rows)
 }
 
 /// Returns a range of blocks that contain only rows of `range`.

@@ -25,7 +25,7 @@
 //! view remembers the position at which it was created, and passes it to each read as `end`. Within one lane, `end` is
 //! just the number of segments that the read may see. The indexes can already contain later segments, which the read skips.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,10 +38,9 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::options;
-use super::row_copier::RowCopier;
 use kvorum_rows::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
-use kvorum_rows::engine::{Family, ReadTier, RowSegment};
-use kvorum_types::{Direction, KeyRange};
+use kvorum_rows::engine::{Family, RowSegment, WriteCursor};
+use kvorum_types::{Direction, KeyRange, Result};
 
 const FAMILIES: usize = Family::ALL.len();
 const LANES: usize = FAMILIES + KEYSPACES;
@@ -52,6 +51,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// Once an index is built, a scan holds its lock for at most this many keys at a time. A scan that ends early wastes the
 /// rest of its step.
 const MAX_SCAN_STEP: usize = 32;
+/// A step also ends when it has copied this much.
+const MAX_SCAN_STEP_BYTES: usize = 16 * 1024;
 const CACHE_LINE_BYTES: usize = 64;
 /// After this many lines of a row, the CPU loads the further ones by itself.
 const PRELOADED_LINES: usize = 3;
@@ -75,10 +76,10 @@ struct BufferIndex {
     hasher: RandomState,
     /// The writes that a later write of the same key has replaced. `IndexedRow::previous` links them, newest first.
     replaced: Vec<IndexedRow>,
-    /// Copies of the keys, for scans. They are close to each other in memory, so comparing them causes fewer cache
-    /// misses.
-    sorted: BTreeSet<Bytes>,
-    /// The first write of each key that is not in `sorted` yet.
+    /// Like `latest`, for scans. Its keys are copies, which are close to each other in memory, so comparing them causes
+    /// fewer cache misses. Empty until the first scan.
+    sorted: BTreeMap<Bytes, IndexedRow>,
+    /// The writes that `sorted` lacks, oldest first. Not kept while `sorted` is empty.
     unsorted: Vec<IndexedRow>,
     /// The total size of the keys in `sorted`.
     sorted_bytes: usize,
@@ -125,24 +126,76 @@ impl IndexedRow {
     }
 }
 
-/// The write of a key that a read sees.
-struct VisibleWrite<'a> {
-    /// The segment that contains `value`.
-    segment: &'a Bytes,
-    /// `None` for a deletion.
-    value: Option<&'a [u8]>,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IndexUse {
     Get,
     Scan,
 }
 
-/// The keys that a scan has yet to read.
-struct RemainingKeys {
-    lower: Bound<Bytes>,
-    upper: Bound<Bytes>,
+/// A scan of one lane. It copies a few writes at a time, in a *step*, so that it holds the lock of the index only briefly.
+pub(super) struct BufferScan<'b> {
+    buffer: &'b WriteBuffer,
+    lane: usize,
+    end: usize,
+    direction: Direction,
+    /// The keys after the current step, or `None` if there are none.
+    remaining: Option<(Bound<Bytes>, Bound<Bytes>)>,
+    step_keys: usize,
+    /// The encoded writes of the current step.
+    step: Vec<u8>,
+    /// Where the current write begins in `step`.
+    offset: usize,
+}
+
+impl BufferScan<'_> {
+    fn next_step(&mut self) {
+        self.step.clear();
+        self.offset = 0;
+        let Some((lower, upper)) = self.remaining.take() else {
+            return;
+        };
+
+        // Many scans need only their first rows, so the steps begin small.
+        self.step_keys = MAX_SCAN_STEP.min(self.step_keys * 2);
+        let index = self.buffer.index(self.lane, self.end, IndexUse::Scan);
+        let in_range = index
+            .sorted
+            .range::<Bytes, _>((lower.as_ref(), upper.as_ref()));
+        let keys: Vec<(&Bytes, &IndexedRow)> = match self.direction {
+            Direction::Forward => in_range.take(self.step_keys).collect(),
+            Direction::Reverse => in_range.rev().take(self.step_keys).collect(),
+        };
+        index.load_into_cache(keys.iter().map(|(_, row)| **row));
+
+        let mut last_key = None;
+        for (key, latest) in keys {
+            last_key = Some(key);
+            if let Some(write) = index.visible(*latest, self.end) {
+                rows::append(&mut self.step, write);
+            }
+            if self.step.len() >= MAX_SCAN_STEP_BYTES {
+                break;
+            }
+        }
+        self.remaining = last_key.map(|key| match self.direction {
+            Direction::Forward => (Bound::Excluded(key.clone()), upper),
+            Direction::Reverse => (lower, Bound::Excluded(key.clone())),
+        });
+    }
+}
+
+impl WriteCursor for BufferScan<'_> {
+    fn move_on(&mut self) -> Result<()> {
+        self.offset += self.write().map_or(0, rows::encoded_bytes);
+        while self.offset == self.step.len() && self.remaining.is_some() {
+            self.next_step();
+        }
+        Ok(())
+    }
+
+    fn write(&self) -> Option<RowWrite<'_>> {
+        EncodedRows(&self.step[self.offset..]).next()
+    }
 }
 
 /// Repeats a short hash in both halves, because a hash table uses both the lowest and the highest bits of a hash.
@@ -218,8 +271,8 @@ impl WriteBuffer {
             return None;
         }
         let index = self.index(lane, end[lane], IndexUse::Get);
-        let write = index.visible(key, index.hash(key), end[lane])?;
-        Some(write.value.map(Bytes::copy_from_slice))
+        let (_, value) = index.visible(index.last_write(key)?, end[lane])?;
+        Some(value.map(Bytes::copy_from_slice))
     }
 
     /// Returns the last write before `end` of each key of a lane in a range, which must not be empty.
@@ -229,27 +282,19 @@ impl WriteBuffer {
         lane: usize,
         range: &KeyRange,
         direction: Direction,
-        tier: ReadTier,
-    ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
-        let end = end[lane];
-        let mut remaining = RemainingKeys {
-            lower: Bound::Included(range.start.clone()),
-            upper: range.end.clone().map_or(Bound::Unbounded, Bound::Excluded),
-        };
-
-        // Many scans need only their first rows, so the steps begin small.
-        let mut step_keys = 2;
-        let steps = std::iter::from_fn(move || {
-            step_keys = MAX_SCAN_STEP.min(step_keys * 2);
-            let index = self.index(lane, end, IndexUse::Scan);
-            index.scan_step(&mut remaining, direction, step_keys, end)
-        });
-
-        // Callers may keep the rows for a long time, so they must not refer to a segment.
-        let mut values = RowCopier::new(tier);
-        steps
-            .flatten()
-            .map(move |(key, value)| (key, value.map(|value| values.copy(&value))))
+    ) -> BufferScan<'_> {
+        let lower = Bound::Included(range.start.clone());
+        let upper = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        BufferScan {
+            buffer: self,
+            lane,
+            end: end[lane],
+            direction,
+            remaining: Some((lower, upper)),
+            step_keys: 2,
+            step: Vec::new(),
+            offset: 0,
+        }
     }
 
     /// Returns the index of a lane. First adds the missing segments if it has fewer than `end`, and for a scan, sorts its
@@ -264,7 +309,7 @@ impl WriteBuffer {
         let lock = &self.indexes[lane];
         let index = lock.read();
         let has_segments = index.segments.len() >= end;
-        let lacks_order = needs_order && !index.unsorted.is_empty();
+        let lacks_order = needs_order && !index.is_sorted();
         if has_segments && !lacks_order {
             return index;
         }
@@ -324,8 +369,10 @@ impl BufferIndex {
                 }
                 Entry::Vacant(entry) => {
                     entry.insert(LatestWrite { hash, row });
-                    self.unsorted.push(row);
                 }
+            }
+            if !self.sorted.is_empty() {
+                self.unsorted.push(row);
             }
         }
     }
@@ -334,30 +381,37 @@ impl BufferIndex {
         self.hasher.hash_one(key) as u32
     }
 
-    /// Adds the new keys to `sorted`.
+    fn is_sorted(&self) -> bool {
+        self.unsorted.is_empty() && self.sorted.len() == self.latest.len()
+    }
+
+    /// Brings `sorted` up to date.
     fn sort(&mut self) {
-        let new_keys = self.unsorted.drain(..).map(|row| {
-            let key = row.key(&self.segments);
+        let mut copy = |key: &[u8]| {
             self.sorted_bytes += key.len();
             Bytes::copy_from_slice(key)
-        });
+        };
+
         // Building a whole tree is faster than inserting its keys one by one.
         if self.sorted.is_empty() {
-            self.sorted = new_keys.collect();
-        } else {
-            self.sorted.extend(new_keys);
+            let with_key = |write: &LatestWrite| (copy(write.row.key(&self.segments)), write.row);
+            self.sorted = self.latest.iter().map(with_key).collect();
+        }
+        for row in self.unsorted.drain(..) {
+            let key = row.key(&self.segments);
+            if row.previous == NO_PREVIOUS {
+                self.sorted.insert(copy(key), row);
+            } else {
+                let latest = self.sorted.get_mut(key);
+                *latest.expect("the key's previous write is sorted") = row;
+            }
         }
     }
 
-    /// Loads the last writes with these hashes into the CPU's cache. Finding one write takes three misses in a row. Each
-    /// of these short loops lets the CPU wait for many misses at once.
-    fn load_into_cache(&self, hashes: &[u32]) {
-        let find = |hash: &u32| self.latest.find(widen(*hash), |other| other.hash == *hash);
-        let writes: Vec<&LatestWrite> = hashes.iter().filter_map(find).collect();
-        let rows: Vec<&[u8]> = writes
-            .iter()
-            .map(|write| write.row.encoded(&self.segments))
-            .collect();
+    /// Loads rows into the CPU's cache. Reading one row takes two misses in a row. Each of these short loops lets the CPU
+    /// wait for many misses at once.
+    fn load_into_cache(&self, rows: impl Iterator<Item = IndexedRow>) {
+        let rows: Vec<&[u8]> = rows.map(|row| row.encoded(&self.segments)).collect();
         for row in rows {
             for first_byte in row.iter().step_by(CACHE_LINE_BYTES).take(PRELOADED_LINES) {
                 std::hint::black_box(*first_byte);
@@ -365,58 +419,19 @@ impl BufferIndex {
         }
     }
 
-    /// Finds the last write of a key in the first `end` segments.
-    fn visible(&self, key: &[u8], hash: u32, end: usize) -> Option<VisibleWrite<'_>> {
+    fn last_write(&self, key: &[u8]) -> Option<IndexedRow> {
+        let hash = self.hash(key);
         let has_key = |other: &LatestWrite| other.has_key(hash, key, &self.segments);
-        let mut row = self.latest.find(widen(hash), has_key)?.row;
+        Some(self.latest.find(widen(hash), has_key)?.row)
+    }
 
-        // Skip the writes that are newer than the view.
+    /// Goes back from the last write of a key to its last write in the first `end` segments.
+    fn visible(&self, mut row: IndexedRow, end: usize) -> Option<RowWrite<'_>> {
         while row.segment as usize >= end {
             // `NO_PREVIOUS` is beyond the end of `replaced`, so it ends the search.
             row = *self.replaced.get(row.previous as usize)?;
         }
-
-        let (_, value) = row.read(&self.segments);
-        let segment = &self.segments[row.segment as usize];
-        Some(VisibleWrite { segment, value })
-    }
-
-    /// Reads the next `count` keys, and removes them from `remaining`. Returns `None` if there are none.
-    fn scan_step(
-        &self,
-        remaining: &mut RemainingKeys,
-        direction: Direction,
-        count: usize,
-        end: usize,
-    ) -> Option<Vec<(Bytes, Option<Bytes>)>> {
-        let in_range = self
-            .sorted
-            .range((remaining.lower.clone(), remaining.upper.clone()));
-        let keys: Vec<&Bytes> = match direction {
-            Direction::Forward => in_range.take(count).collect(),
-            Direction::Reverse => in_range.rev().take(count).collect(),
-        };
-        let after_step = Bound::Excluded(Bytes::clone(keys.last()?));
-        match direction {
-            Direction::Forward => remaining.lower = after_step,
-            Direction::Reverse => remaining.upper = after_step,
-        }
-
-        // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
-        let hashes: Vec<u32> = keys.iter().map(|key| self.hash(key)).collect();
-        self.load_into_cache(&hashes);
-        let mut writes = Vec::with_capacity(keys.len());
-        for (key, hash) in keys.into_iter().zip(hashes) {
-            if let Some(write) = self.visible(key, hash, end) {
-                writes.push((key, write));
-            }
-        }
-
-        let rows = writes.into_iter().map(|(key, write)| {
-            let value = write.value.map(|value| write.segment.slice_ref(value));
-            (key.clone(), value)
-        });
-        Some(rows.collect())
+        Some(row.read(&self.segments))
     }
 }
 
@@ -463,7 +478,7 @@ fn sort_appended<'a>(all_writes: impl Iterator<Item = RowWrite<'a>>) -> Vec<RowW
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_rows::engine::WriteBatch;
+    use kvorum_rows::engine::{RowIter, WriteBatch, merge_rows};
 
     #[test]
     fn a_scan_finds_the_keys_of_its_range_and_indexes_no_other_keyspace() {
@@ -480,10 +495,11 @@ mod tests {
         let scan = |first: usize, after: usize| {
             let range = KeyRange::new(keys[first], keys.get(after).copied().map(Bytes::from));
             let rows = lanes_of(Family::Current, &range).flat_map(|lane| {
-                buffer.scan(&end, lane, &range, Direction::Forward, ReadTier::Memory)
+                let writes = buffer.scan(&end, lane, &range, Direction::Forward);
+                merge_rows(RowIter::empty(), writes, Direction::Forward)
             });
             assert_eq!(
-                rows.filter_map(|(_, value)| value).collect::<Vec<_>>(),
+                rows.map(|row| row.expect("reads").1).collect::<Vec<_>>(),
                 keys[first..after]
             );
         };

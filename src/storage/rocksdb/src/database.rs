@@ -30,11 +30,10 @@ use super::block_cache::BlockCache;
 use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
-use super::row_copier::RowCopier;
 use super::verified_scan::{self, VerifiedRows};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_rows::engine::{
-    CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached,
+    BorrowedRow, CorruptionHandler, Family, GcState, ReadTier, RowCursor, RowIter, not_cached,
 };
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
@@ -400,7 +399,7 @@ impl TableReader<'_> {
         #[allow(deprecated, reason = "only old versions of RocksDB get this option")]
         options.set_ignore_range_deletions(true);
         let get_options = new_options();
-        Box::new(VerifiedRows {
+        RowIter::new(VerifiedRows {
             candidates: self.iterate(options, table, range, direction),
             exists: move |key: &[u8]| Ok(self.get_with(&get_options, table, key)?.is_some()),
             max_skipped_rows: (self.tier == ReadTier::Memory).then_some(MAX_SKIPPED_ROWS),
@@ -418,13 +417,10 @@ impl TableReader<'_> {
         if let Some(end) = &range.end {
             options.set_iterate_upper_bound(end.to_vec());
         }
-        let rows = Some(self.db.raw_iterator_cf_opt(table, options));
-        Box::new(RocksRows {
-            rows,
+        RowIter::new(RocksRows {
+            rows: self.db.raw_iterator_cf_opt(table, options),
             direction,
             has_begun: false,
-            keys: RowCopier::new(self.tier),
-            values: RowCopier::new(self.tier),
             pending: self.pending,
         })
     }
@@ -440,20 +436,15 @@ impl TableReader<'_> {
 
 /// Moves only when a row is requested, because the next row may be large, or behind many deleted ones.
 struct RocksRows<'a> {
-    /// `None` after the last row or an error.
-    rows: Option<DBRawIteratorWithThreadMode<'a, DB>>,
+    rows: DBRawIteratorWithThreadMode<'a, DB>,
     direction: Direction,
     has_begun: bool,
-    keys: RowCopier,
-    values: RowCopier,
     pending: PendingReads<'a>,
 }
 
-impl Iterator for RocksRows<'_> {
-    type Item = Result<KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let rows = self.rows.as_mut()?;
+impl RowCursor for RocksRows<'_> {
+    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
+        let rows = &mut self.rows;
         let _pending = self.pending.begin(1);
         match self.direction {
             Direction::Forward if self.has_begun => rows.next(),
@@ -462,17 +453,17 @@ impl Iterator for RocksRows<'_> {
             Direction::Reverse => rows.seek_to_last(),
         }
         self.has_begun = true;
-        if let Some((key, value)) = rows.item() {
-            return Some(Ok((self.keys.copy(key), self.values.copy(value))));
-        }
 
-        // Only the status tells an error from the end of the range.
-        let status = rows.status();
-        self.rows = None;
-        match status {
-            Ok(()) => None,
-            Err(error) => Some(Err(read_error(&error))),
+        let row = rows.item();
+        if row.is_none() {
+            // Only the status tells an error from the end of the range.
+            rows.status().map_err(|error| read_error(&error))?;
         }
+        Ok(row)
+    }
+
+    fn current(&self) -> Option<BorrowedRow<'_>> {
+        self.rows.item()
     }
 }
 

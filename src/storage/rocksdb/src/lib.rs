@@ -33,7 +33,6 @@ mod empty_ranges;
 mod manifest;
 mod manual_compaction;
 mod options;
-mod row_copier;
 mod staged_contents;
 mod staged_view;
 mod staging;

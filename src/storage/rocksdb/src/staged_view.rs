@@ -71,7 +71,7 @@ impl View for StagedView {
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let table = match self.database.cf_handle(family.name()) {
             Some(table) if !range.is_empty() => table,
-            _ => return Box::new(std::iter::empty()),
+            _ => return RowIter::empty(),
         };
 
         let mut options = ReadOptions::default();
@@ -85,7 +85,7 @@ impl View for StagedView {
             Direction::Reverse => IteratorMode::End,
         };
         let rows = self.database.iterator_cf_opt(table, options, mode);
-        Box::new(rows.map(|row| {
+        RowIter::from_rows(rows.map(|row| {
             let (key, value) = row.map_err(read_error)?;
             Ok((key.into(), value.into()))
         }))

@@ -5,7 +5,7 @@
 //! damaged block. The defect is in the code for range deletions. So with these versions, the iterator ignores range
 //! deletions, and a get checks whether each of its rows still exists.
 
-use kvorum_rows::engine::{KeyValue, RowIter, not_cached};
+use kvorum_rows::engine::{BorrowedRow, RowCursor, RowIter, not_cached};
 use kvorum_types::Result;
 
 use super::writer_version::LINKED_MAJOR;
@@ -25,31 +25,22 @@ pub(super) struct VerifiedRows<'a, F> {
     pub max_skipped_rows: Option<u64>,
 }
 
-impl<F: Fn(&[u8]) -> Result<bool>> VerifiedRows<'_, F> {
-    fn next_row(&mut self) -> Result<Option<KeyValue>> {
+impl<F: Fn(&[u8]) -> Result<bool>> RowCursor for VerifiedRows<'_, F> {
+    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
         let mut skipped_rows = 0;
-        while let Some((key, value)) = self.candidates.next().transpose()? {
-            if (self.exists)(&key)? {
-                return Ok(Some((key, value)));
-            }
+        while let Some((key, _)) = self.candidates.advance()?
+            && !(self.exists)(key)?
+        {
             skipped_rows += 1;
             if self.max_skipped_rows.is_some_and(|max| skipped_rows > max) {
                 return Err(not_cached());
             }
         }
-        Ok(None)
+        Ok(self.current())
     }
-}
 
-impl<F: Fn(&[u8]) -> Result<bool>> Iterator for VerifiedRows<'_, F> {
-    type Item = Result<KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let row = self.next_row();
-        if row.is_err() {
-            self.candidates = Box::new(std::iter::empty());
-        }
-        row.transpose()
+    fn current(&self) -> Option<BorrowedRow<'_>> {
+        self.candidates.current()
     }
 }
 

@@ -40,7 +40,7 @@ use kvorum_rows::engine::{
     BatchEntry, Family, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
 };
 use kvorum_rows::pending_operations::DiskOperation;
-use kvorum_types::{Direction, KeyRange, Result};
+use kvorum_types::{Direction, Error, KeyRange, Result};
 
 /// A sync freezes the active buffer if it may contain more deletions than this, for example of locks. Scans step over each
 /// deletion in the active buffer, but skip a frozen buffer once it has been written back.
@@ -66,13 +66,12 @@ impl BufferPrefix {
         family: Family,
         range: &KeyRange,
         direction: Direction,
-        tier: ReadTier,
     ) -> RowIter<'a> {
         for lane in buffer::lanes_of(family, range) {
             let has_unwritten = self.end[lane] > self.written[lane];
             if has_unwritten {
-                let writes = self.buffer.scan(&self.end, lane, range, direction, tier);
-                rows = merge_rows(rows, writes.map(Ok), direction);
+                let writes = self.buffer.scan(&self.end, lane, range, direction);
+                rows = merge_rows(rows, writes, direction);
             }
         }
         rows
@@ -470,21 +469,25 @@ impl BufferedView<'_> {
 
         let empty_ranges = &self.database.empty_ranges;
         if empty_ranges.contains(period, stream, range) {
-            return Box::new(std::iter::empty());
+            return RowIter::empty();
         }
-        let mut rows = self.scan_tables(family, range, direction).peekable();
-        if rows.peek().is_none() {
-            empty_ranges.insert(period, stream, range);
-            return Box::new(std::iter::empty());
-        }
-        Box::new(rows)
+        let rows = self.scan_tables(family, range, direction);
+        let mut untouched = Some(range.clone());
+        rows.checked(move |row| {
+            if let Some(range) = untouched.take()
+                && matches!(row, Ok(None))
+            {
+                empty_ranges.insert(period, stream, &range);
+            }
+            Ok(())
+        })
     }
 
     /// Scans the loose rows of a family, on top of its packed ones.
     fn scan_tables(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let (loose, blocks) = match self.database.tables(family) {
             Ok(tables) => tables,
-            Err(error) => return Box::new(std::iter::once(Err(error))),
+            Err(error) => return RowIter::failed(error),
         };
         // The other families are searched for single rows, which would be slow without their indexes in the cache.
         if self.reader.tier == ReadTier::Bulk && family == Family::Current {
@@ -497,8 +500,7 @@ impl BufferedView<'_> {
         };
 
         let packed_rows = blocks::scan(&self.reader, blocks, range, direction);
-        let loose_writes = loose_rows.map(|row| row.map(|(key, value)| (key, Some(value))));
-        merge_rows(packed_rows, loose_writes, direction)
+        merge_rows(packed_rows, loose_rows, direction)
     }
 }
 
@@ -515,19 +517,19 @@ impl View for BufferedView<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         if range.is_empty() {
-            return Box::new(std::iter::empty());
+            return RowIter::empty();
         }
         let stored = self.scan_stored(family, range, direction);
-        let mut rows: RowIter<'_> =
-            Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
+        let report = |error: &Error| self.database.report(error.clone());
+        let mut rows = stored.checked(move |row| row.map(drop).map_err(report));
 
         // Put the rows that RocksDB lacks on top, the newest last.
         if let Some(frozen) = self.recent.pending() {
-            rows = frozen.scan_on_top(rows, family, range, direction, self.reader.tier);
+            rows = frozen.scan_on_top(rows, family, range, direction);
         }
         self.recent
             .active
-            .scan_on_top(rows, family, range, direction, self.reader.tier)
+            .scan_on_top(rows, family, range, direction)
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {

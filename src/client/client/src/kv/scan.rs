@@ -455,8 +455,9 @@ impl ScanCursor {
         if at_ts > Timestamp::ZERO {
             self.at = snapshot_level(at_ts)?;
         }
-        let received_rows = reply.rows.len();
-        let rows = self.admit_rows(reply.rows)?;
+        let received = reply.rows.into_decoded();
+        let received_rows = received.len();
+        let rows = self.admit_rows(received)?;
         let is_range_left = self.advance(clip, reply.next)?;
 
         // The node reports in `reply.limited` that it has stopped at a limit. But a limit also ends the scan if:

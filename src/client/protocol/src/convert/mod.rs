@@ -24,6 +24,7 @@ pub use error::{
 pub use expiry::{checked_expiry, expiry_from_proto, expiry_to_proto};
 pub use index::{index_spec_from_proto, index_spec_to_proto, indexed_keys, is_same_index};
 pub use kvorum_types::printable;
+pub(crate) use reply::scanned_user_key;
 pub use reply::{
     backup_row, commit_reply, get_many_reply, get_reply, outcome_from_reply, read_info_from_proto,
     read_info_to_proto, record_from_proto, record_to_proto, row_from_proto, row_to_proto,

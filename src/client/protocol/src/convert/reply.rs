@@ -1,6 +1,6 @@
 //! Conversions of outcomes and replies.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
 use super::error::{abort_to_error, error_from_proto, refusal_to_error};
 use super::printable;
@@ -23,6 +23,7 @@ pub fn record_to_proto(record: Record) -> v1::Record {
     }
 }
 
+#[inline]
 pub fn record_from_proto(record: v1::Record) -> Record {
     Record {
         value: record.value,
@@ -36,22 +37,25 @@ pub fn record_from_proto(record: v1::Record) -> Record {
 
 /// Converts a row of a scan and removes the keyspace byte of its key. Returns `Corrupt` if the key is outside
 /// the user keyspace.
-pub fn row_to_proto(mut key: Bytes, record: Record) -> Result<v1::Row> {
-    if key.first() != Some(&USER) {
-        return Err(Error::corrupt(format!(
-            "a scan returned row {}, which is outside the user keyspace",
-            printable(&key)
-        )));
-    }
-
-    // Unlike a slice, this doesn't allocate a reference count.
-    key.advance(1);
+pub fn row_to_proto(key: Bytes, record: Record) -> Result<v1::Row> {
+    let key = key.slice_ref(scanned_user_key(&key)?);
     Ok(v1::Row {
         key,
         record: Some(record_to_proto(record)),
     })
 }
 
+#[inline]
+pub(crate) fn scanned_user_key(key: &[u8]) -> Result<&[u8]> {
+    key.strip_prefix(&[USER]).ok_or_else(|| {
+        Error::corrupt(format!(
+            "a scan returned row {}, which is outside the user keyspace",
+            printable(key)
+        ))
+    })
+}
+
+#[inline]
 pub fn row_from_proto(row: v1::Row) -> Result<(Bytes, Record)> {
     let missing = || {
         Error::corrupt(format!(

@@ -40,7 +40,7 @@ impl View for CountedShard<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let rows = self.overlay.scan(family, range, direction);
-        Box::new(rows.inspect(|_| self.read_rows.set(self.read_rows.get() + 1)))
+        RowIter::from_rows(rows.inspect(|_| self.read_rows.set(self.read_rows.get() + 1)))
     }
 }
 

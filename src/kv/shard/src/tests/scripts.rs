@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use goldenscript::{ArgumentConsumer, Command as Line, Context, Runner};
 
 use super::*;
-use crate::{self as shard, PageRequest, ResolvedTxns, ScanPage, read::scan_page_examining};
+use crate::{self as shard, PageRequest, ResolvedTxns, ScanPage, page::scan_page_examining};
 use kvorum_rows::engine::{Family, Overlay, WriteBatch};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::codec;

@@ -72,7 +72,7 @@ impl View for RowCountingView<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        Box::new(
+        RowIter::from_rows(
             self.base
                 .scan(family, range, direction)
                 .inspect(move |_| self.rows.set(self.rows.get() + 1)),

@@ -23,7 +23,7 @@ impl View for ReplicaRows {
         let table = &self.0[family as usize];
         let range = range.clone();
         if table.is_empty() || range.is_empty() {
-            return Box::new(std::iter::empty());
+            return RowIter::empty();
         }
         let start = std::ops::Bound::Included(range.start);
         let end = range
@@ -33,8 +33,8 @@ impl View for ReplicaRows {
             .range((start, end))
             .map(|(key, value)| Ok((key.clone(), value.clone())));
         match direction {
-            Direction::Forward => Box::new(rows),
-            Direction::Reverse => Box::new(rows.rev()),
+            Direction::Forward => RowIter::from_rows(rows),
+            Direction::Reverse => RowIter::from_rows(rows.rev()),
         }
     }
 }

@@ -356,7 +356,7 @@ impl View for ReadableView<'_> {
         if direction == Direction::Reverse {
             parts.reverse();
         }
-        Box::new(
+        RowIter::from_rows(
             parts
                 .into_iter()
                 .flat_map(move |part| self.rows.scan(family, &part, direction)),

@@ -36,8 +36,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_types::{
-    Error, ErrorKind, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole,
-    Result, Timestamp,
+    Error, ErrorKind, KeyRange, Lock, NodeId, PageRows, ReadAt, ReadInfo, ReadLevel, Record,
+    ReplicaRole, Result, Timestamp,
 };
 
 /// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
@@ -232,6 +232,19 @@ impl ReplicaReader<'_> {
     ///
     /// The errors of [`get_many`](Self::get_many).
     pub async fn page(&self, request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
+        self.page_as(request, at).await
+    }
+
+    /// Like [`page`](Self::page), but collects the rows in an `R`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_many`](Self::get_many).
+    pub async fn page_as<R: PageRows + Default + Send + 'static>(
+        &self,
+        request: PageRequest,
+        at: ReadAt,
+    ) -> Result<ReadResponse<ScanPage<R>>> {
         let scan = |at, resolved| {
             let request = PageRequest {
                 at,
@@ -239,7 +252,7 @@ impl ReplicaReader<'_> {
             };
             self.replica.scan_page(request, resolved)
         };
-        let response = self.read(&request.range, at, scan).await?;
+        let response: ReadResponse<ScanPage<R>> = self.read(&request.range, at, scan).await?;
         self.wait_for_expiry(response.value.last_expiry, response.at)
             .await?;
         Ok(response)

@@ -272,7 +272,11 @@ pub fn set_quota(quota_bytes: usize) {
 /// Returns the memory for a reply, its structs and its encoded copy.
 fn memory_of(reply: &mut Reply, encoded_bytes: usize) -> usize {
     let mut size_bytes = REPLY_COPIES * encoded_bytes;
-    visit_items(reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
+    match reply {
+        // Visiting the rows would decode them.
+        Reply::ScanPage(page) => size_bytes += page.rows.max_items() * ITEM_OVERHEAD_BYTES,
+        _ => visit_items(reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES),
+    }
 
     // The bounds of a range are often much shorter than their structs.
     if let Reply::Consumer(list) = reply {
@@ -319,7 +323,7 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
             }
         }
         Reply::ScanPage(page) => {
-            for row in &mut page.rows {
+            for row in page.rows.decoded_mut() {
                 visit(Some(&mut row.key));
                 visit(value(&mut row.record));
             }

@@ -170,7 +170,7 @@ impl View for MeasuredView<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        Box::new(
+        RowIter::from_rows(
             self.inner
                 .scan(family, range, direction)
                 .inspect(move |row| {

@@ -156,7 +156,7 @@ impl View for Tables {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         if range.is_empty() {
-            return Box::new(std::iter::empty());
+            return RowIter::empty();
         }
         let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self
@@ -164,8 +164,8 @@ impl View for Tables {
             .range((Bound::Included(range.start.clone()), end))
             .map(|(key, value)| -> Result<KeyValue> { Ok((key.clone(), value.clone())) });
         match direction {
-            Direction::Forward => Box::new(rows),
-            Direction::Reverse => Box::new(rows.rev()),
+            Direction::Forward => RowIter::from_rows(rows),
+            Direction::Reverse => RowIter::from_rows(rows.rev()),
         }
     }
 }

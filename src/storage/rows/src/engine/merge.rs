@@ -7,79 +7,100 @@
 //! ```
 
 use std::cmp::Ordering;
-use std::iter::{Fuse, Peekable};
 
-use bytes::Bytes;
-
-use super::{KeyValue, RowIter};
+use super::rows::RowWrite;
+use super::{BorrowedRow, RowCursor, RowIter};
 use kvorum_types::{Direction, Result};
+
+/// A scan of writes. It begins before its first write.
+pub trait WriteCursor {
+    /// Moves to the next write.
+    fn move_on(&mut self) -> Result<()>;
+
+    /// Returns the current write, or `None` at the end.
+    fn write(&self) -> Option<RowWrite<'_>>;
+}
+
+impl WriteCursor for RowIter<'_> {
+    fn move_on(&mut self) -> Result<()> {
+        self.advance().map(drop)
+    }
+
+    fn write(&self) -> Option<RowWrite<'_>> {
+        self.current().map(|(key, value)| (key, Some(value)))
+    }
+}
 
 /// Merges two scans in the same direction. A written row replaces the row of `base` with the same key, or deletes this
 /// row if it has no value.
 pub fn merge_rows<'a>(
     base: RowIter<'a>,
-    written: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + 'a,
+    written: impl WriteCursor + 'a,
     direction: Direction,
 ) -> RowIter<'a> {
-    Box::new(MergedRows {
-        base: base.fuse().peekable(),
-        written: written.fuse().peekable(),
+    RowIter::new(MergedRows {
+        base,
+        written,
         direction,
-        has_failed: false,
+        source: Source::Both,
     })
 }
 
-struct MergedRows<'a, W: Iterator> {
-    base: Peekable<Fuse<RowIter<'a>>>,
-    written: Peekable<W>,
+/// The scans that are at the current key, and so must move on next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Base,
+    Written,
+    /// The write hides the row of `base`.
+    Both,
+}
+
+struct MergedRows<'a, W> {
+    base: RowIter<'a>,
+    written: W,
     direction: Direction,
-    has_failed: bool,
+    source: Source,
 }
 
-impl<W: Iterator<Item = Result<(Bytes, Option<Bytes>)>>> MergedRows<'_, W> {
-    /// Compares the next write with the next row of `base`. `Less` means that the write comes first. An error comes
-    /// before all rows.
-    fn compare_next(&mut self) -> Ordering {
-        match (self.written.peek(), self.base.peek()) {
-            (None, _) | (_, Some(Err(_))) => Ordering::Greater,
-            (Some(Err(_)), _) | (_, None) => Ordering::Less,
-            (Some(Ok((written_key, _))), Some(Ok((base_key, _)))) => match self.direction {
-                Direction::Forward => written_key.cmp(base_key),
-                Direction::Reverse => base_key.cmp(written_key),
-            },
-        }
-    }
-
-    fn next_row(&mut self) -> Option<Result<KeyValue>> {
+impl<W: WriteCursor> RowCursor for MergedRows<'_, W> {
+    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
         loop {
-            let order = self.compare_next();
-            if order == Ordering::Greater {
-                return self.base.next();
-            }
-            if order == Ordering::Equal {
-                // The write hides this row.
-                self.base.next();
+            let base = match self.source {
+                Source::Written => self.base.current(),
+                Source::Base | Source::Both => self.base.advance()?,
+            };
+            if self.source != Source::Base {
+                self.written.move_on()?;
             }
 
-            match self.written.next()? {
-                Ok((key, Some(value))) => return Some(Ok((key, value))),
-                // A deletion has no row.
-                Ok((_, None)) => {}
-                Err(error) => return Some(Err(error)),
+            let Some((written_key, written_value)) = self.written.write() else {
+                self.source = Source::Base;
+                break;
+            };
+            let order = match (base, self.direction) {
+                (None, _) => Ordering::Less,
+                (Some((base_key, _)), Direction::Forward) => written_key.cmp(base_key),
+                (Some((base_key, _)), Direction::Reverse) => base_key.cmp(written_key),
+            };
+            self.source = match order {
+                Ordering::Less => Source::Written,
+                Ordering::Equal => Source::Both,
+                Ordering::Greater => Source::Base,
+            };
+
+            // A deletion has no row.
+            if self.source == Source::Base || written_value.is_some() {
+                break;
             }
         }
+        Ok(self.current())
     }
-}
 
-impl<W: Iterator<Item = Result<(Bytes, Option<Bytes>)>>> Iterator for MergedRows<'_, W> {
-    type Item = Result<KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.has_failed {
-            return None;
+    fn current(&self) -> Option<BorrowedRow<'_>> {
+        if self.source == Source::Base {
+            return self.base.current();
         }
-        let row = self.next_row()?;
-        self.has_failed = row.is_err();
-        Some(row)
+        let (key, value) = self.written.write()?;
+        Some((key, value?))
     }
 }

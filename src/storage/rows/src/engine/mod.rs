@@ -8,6 +8,7 @@
 pub mod rows;
 
 mod batch;
+mod cursor;
 mod gc;
 mod memory;
 mod merge;
@@ -19,9 +20,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use batch::{BatchEntry, RowSegment, WriteBatch, encode_writes};
+pub use cursor::{BorrowedRow, KeyValue, RowCursor, RowIter};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
-pub use merge::merge_rows;
+pub use merge::{WriteCursor, merge_rows};
 pub use overlay::{LayeredView, Overlay};
 pub use written_rows::WrittenRows;
 
@@ -72,11 +74,6 @@ impl Family {
         Self::Expiry,
     ];
 }
-
-pub type KeyValue = (Bytes, Bytes);
-
-/// An ordered iterator over rows. It ends after an error.
-pub type RowIter<'a> = Box<dyn Iterator<Item = Result<KeyValue>> + 'a>;
 
 /// An immutable view of the engine at one point in time.
 pub trait View {

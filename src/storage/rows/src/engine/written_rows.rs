@@ -16,8 +16,9 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 
-use super::{BatchEntry, Family, RowIter, WriteBatch, merge_rows};
-use kvorum_types::{Direction, KeyRange};
+use super::rows::RowWrite;
+use super::{BatchEntry, Family, RowIter, WriteBatch, WriteCursor, merge_rows};
+use kvorum_types::{Direction, KeyRange, Result};
 
 /// The rows that an overlay has written. Its batch contains only puts and deletions of single rows.
 #[derive(Default, Debug)]
@@ -141,7 +142,28 @@ impl WrittenRows {
         if direction == Direction::Reverse {
             written.reverse();
         }
-        merge_rows(base, written.into_iter().map(Ok), direction)
+        let written = ListedWrites {
+            rest: written.into_iter(),
+            current: None,
+        };
+        merge_rows(base, written, direction)
+    }
+}
+
+struct ListedWrites {
+    rest: std::vec::IntoIter<(Bytes, Option<Bytes>)>,
+    current: Option<(Bytes, Option<Bytes>)>,
+}
+
+impl WriteCursor for ListedWrites {
+    fn move_on(&mut self) -> Result<()> {
+        self.current = self.rest.next();
+        Ok(())
+    }
+
+    fn write(&self) -> Option<RowWrite<'_>> {
+        let (key, value) = self.current.as_ref()?;
+        Some((key, value.as_deref()))
     }
 }
 

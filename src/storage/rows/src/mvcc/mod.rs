@@ -77,11 +77,11 @@ pub use gc::{
 };
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{
-    ScannedKey, at, committed_at, current, latest, scan, scan_encoded, superseded_at, written_by,
+    ScannedKey, VersionScan, at, committed_at, current, latest, scan, superseded_at, written_by,
 };
 pub use recent_requests::RecentRequests;
 pub use replica_spans::ReplicaSpans;
-pub use row::{VersionRow, load_record};
+pub use row::{VersionRow, lend_record};
 pub use row_format::{VersionSummary, is_tombstone};
 pub use version::{StoredValue, Version};
 pub use write::{is_index_entry, overwrite, write};

@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 use super::family::{REQUEST_PREFIX_BYTES, decode_ts, put_request_key};
 use super::{VersionRow, VersionSummary, gc, is_tombstone};
+use crate::engine::rows::RowWrite;
 use crate::engine::{Family, RowIter, View};
 use crate::shard_history::{self, ShardHistories};
 use kvorum_types::bugs::{self, Bug};
@@ -202,37 +203,57 @@ pub fn scan<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
-    scan_encoded(view, range, direction, ts).map(|encoded| {
-        let (key, raw) = encoded?;
-        Ok(ScannedKey {
-            key,
+    let mut versions = VersionScan::new(view, range, direction, ts);
+    let mut next = move || {
+        let Some((key, raw)) = versions.advance()? else {
+            return Ok(None);
+        };
+        let raw = raw.map(Bytes::copy_from_slice);
+        Ok(Some(ScannedKey {
+            key: Bytes::copy_from_slice(key),
             row: raw.map(VersionRow::decode).transpose()?,
-        })
-    })
+        }))
+    };
+    std::iter::from_fn(move || next().transpose())
 }
 
-/// Like [`scan`], but doesn't decode the versions.
-pub fn scan_encoded<'v>(
+/// Like [`scan`], but lends each key and its encoded version.
+pub struct VersionScan<'v> {
     view: &'v dyn View,
-    range: &KeyRange,
-    direction: Direction,
     ts: Timestamp,
-) -> impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + use<'v> {
-    let rows: RowIter<'v> = if range.is_empty() {
-        Box::new(std::iter::empty())
-    } else {
-        view.scan_current(range, direction, ts)
-    };
-    rows.map(move |row| {
-        let (key, raw) = row?;
-        if VersionSummary::of(&raw)?.commit_ts > ts {
+    newest: RowIter<'v>,
+    /// The last version that was found in the history.
+    older: Option<Bytes>,
+}
+
+impl<'v> VersionScan<'v> {
+    pub fn new(view: &'v dyn View, range: &KeyRange, direction: Direction, ts: Timestamp) -> Self {
+        let newest = if range.is_empty() {
+            RowIter::empty()
+        } else {
+            view.scan_current(range, direction, ts)
+        };
+        Self {
+            view,
+            ts,
+            newest,
+            older: None,
+        }
+    }
+
+    /// Returns the next key, and its version unless the key did not exist.
+    #[inline]
+    pub fn advance(&mut self) -> Result<Option<RowWrite<'_>>> {
+        let Some((key, raw)) = self.newest.advance()? else {
+            return Ok(None);
+        };
+        if VersionSummary::of(raw)?.commit_ts > self.ts {
             // The latest version is too new, so look in the history.
-            let older = visible(view, &key, VersionRow::decode(raw)?, ts)?;
-            return Ok((key, older.map(|row| row.raw)));
+            let newest = VersionRow::decode(Bytes::copy_from_slice(raw))?;
+            self.older = visible(self.view, key, newest, self.ts)?.map(|row| row.raw);
+            return Ok(Some((key, self.older.as_deref())));
         }
-        if is_tombstone(&raw)? {
-            return Ok((key, None));
-        }
-        Ok((key, Some(raw)))
-    })
+        let exists = !is_tombstone(raw)?;
+        Ok(Some((key, exists.then_some(raw))))
+    }
 }

@@ -3,13 +3,13 @@
 //! A small value is *inline*: a part of the row. A large one is *separate*: it has its own row in the family `value`, and
 //! is read only on demand. `row_format` describes the bytes.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
 use super::family::value_key;
 use super::row_format::{Header, ValueLocation, malformed};
 use super::{StoredValue, Version};
-use crate::engine::{Family, View};
-use kvorum_types::{Error, Record, Result, ShardId, Timestamp};
+use crate::engine::{BorrowedRow, Family, View};
+use kvorum_types::{Error, Record, RecordMetadata, Result, ShardId, Timestamp};
 
 /// The maximum number of versions that a skip pointer goes back.
 const MAX_SKIP: u8 = 64;
@@ -114,31 +114,31 @@ fn load_separate(
     }
 }
 
-/// Returns the record in an encoded row, or `None` for a tombstone. With `keys_only`, its value is empty. An inline value
-/// takes over the row's buffer, which is cheaper than sharing it with a [`VersionRow`].
+/// Passes the value and the metadata of an encoded row to `read`, unless the row is a tombstone. With `keys_only`, the
+/// value is empty.
 ///
 /// # Errors
 ///
-/// The errors of [`VersionRow::decode`] and [`VersionRow::load`].
-pub fn load_record(
+/// The errors of [`VersionRow::decode`], [`VersionRow::load`] and `read`.
+#[inline]
+pub fn lend_record(
     view: &dyn View,
-    key: &[u8],
-    mut raw: Bytes,
+    (key, raw): BorrowedRow<'_>,
     keys_only: bool,
-) -> Result<Option<Record>> {
-    let Header { version, .. } = Header::decode(&raw).ok_or_else(|| malformed(&raw))?;
-    let value = match version.value {
-        None => return Ok(None),
-        Some(_) if keys_only => Bytes::new(),
-        Some(ValueLocation::Inline { start }) => {
-            raw.advance(start);
-            raw
-        }
+    read: impl FnOnce(&[u8], RecordMetadata) -> Result<()>,
+) -> Result<()> {
+    let Header { version, .. } = Header::decode(raw).ok_or_else(|| malformed(raw))?;
+    let separate;
+    let value: &[u8] = match version.value {
+        None => return Ok(()),
+        Some(_) if keys_only => &[],
+        Some(ValueLocation::Inline { start }) => &raw[start..],
         Some(ValueLocation::Separate { size_bytes }) => {
-            load_separate(view, key, version.commit_ts, size_bytes)?
+            separate = load_separate(view, key, version.commit_ts, size_bytes)?;
+            &separate
         }
     };
-    Ok(version.with_value(Some(value)).into_record())
+    read(value, version.metadata())
 }
 
 /// Leads from a version to an earlier version of the same key, so that a read of an old snapshot can skip the

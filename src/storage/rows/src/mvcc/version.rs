@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::VersionRow;
-use kvorum_types::{Expiry, Record, RequestId, Timestamp};
+use kvorum_types::{Expiry, Record, RecordMetadata, RequestId, Timestamp};
 
 /// A version of a key: a value, or a tombstone if the key was deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,6 +45,17 @@ impl StoredValue {
 }
 
 impl<V> Version<V> {
+    /// Returns what clients see of this version, apart from its value.
+    pub(super) fn metadata(&self) -> RecordMetadata {
+        RecordMetadata {
+            commit_ts: self.original_ts.unwrap_or(self.commit_ts),
+            create_ts: self.create_ts,
+            version: self.number,
+            lease: self.lease.unwrap_or_default(),
+            expiry: self.expiry(),
+        }
+    }
+
     pub fn expiry(&self) -> Expiry {
         self.expires_unix_ms
             .map_or(Expiry::Never, Expiry::from_unix_ms)
@@ -120,14 +131,7 @@ impl Version {
 
     /// Returns the record for clients, or `None` for a tombstone.
     pub fn into_record(self) -> Option<Record> {
-        let expiry = self.expiry();
-        self.value.map(|value| Record {
-            value,
-            commit_ts: self.original_ts.unwrap_or(self.commit_ts),
-            create_ts: self.create_ts,
-            version: self.number,
-            lease: self.lease.unwrap_or_default(),
-            expiry,
-        })
+        let metadata = self.metadata();
+        self.value.map(|value| metadata.with_value(value))
     }
 }

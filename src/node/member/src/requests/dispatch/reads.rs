@@ -8,10 +8,13 @@ use crate::internal_rows::{first_part, rest};
 use crate::reads::several_shards;
 use crate::requests::locks;
 use kvorum_protocol::convert::{self, ScanQuery};
+use kvorum_protocol::page_reply::ReplyRows;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_shard::{PageRequest, ScanPage};
-use kvorum_types::{Direction, Error, KeyRange, Moved, ReadAt, Result, Timestamp, limits};
+use kvorum_types::{
+    Direction, Error, KeyRange, Moved, PageRows, ReadAt, RecordMetadata, Result, Timestamp, limits,
+};
 
 impl Dispatcher {
     pub(super) async fn get(&self, key: Bytes, at: ReadAt, deadline: Instant) -> Result<Reply> {
@@ -110,18 +113,23 @@ impl Dispatcher {
             response.value.next
         } else {
             let request = page_request(&scan, part.clone());
-            let response = match scan.lock_owner {
-                Some(owner) => Box::pin(locks::scan(&reader, owner, request, scan.at)).await?,
-                None => reader.page(request, scan.at).await?,
+            let page = match scan.lock_owner {
+                Some(owner) => {
+                    let response = Box::pin(locks::scan(&reader, owner, request, scan.at)).await?;
+                    reply.at_ts = response.at.0;
+                    reply.read_info = Some(self.read_info(&response, &guard));
+                    encode_page(response.value)?
+                }
+                None => {
+                    let response = reader.page_as(request, scan.at).await?;
+                    reply.at_ts = response.at.0;
+                    reply.read_info = Some(self.read_info(&response, &guard));
+                    response.value
+                }
             };
-            reply.at_ts = response.at.0;
-            reply.read_info = Some(self.read_info(&response, &guard));
-            reply.limited = has_reached_limit(&scan, &response.value);
-            let rows = response.value.rows.into_iter();
-            reply.rows = rows
-                .map(|(key, record)| convert::row_to_proto(key, record))
-                .collect::<Result<_>>()?;
-            response.value.next
+            reply.limited = has_reached_limit(&scan, &page);
+            reply.rows = page.rows;
+            page.next
         };
 
         // If the page has ended inside `part`, the scan continues in this shard. Otherwise, it continues in the adjacent
@@ -151,28 +159,32 @@ fn page_request(scan: &ScanQuery, range: KeyRange) -> PageRequest {
     }
 }
 
-/// Whether a page has ended because of a limit that the client has set.
-fn has_reached_limit(scan: &ScanQuery, page: &ScanPage) -> bool {
-    if let Some(limit_rows) = scan.limit_rows
-        && page.rows.len() as u64 >= limit_rows
-    {
-        return true;
-    }
-    let Some(limit_bytes) = scan.limit_bytes else {
-        return false;
+fn encode_page(page: ScanPage) -> Result<ScanPage<ReplyRows>> {
+    let mut encoded = ScanPage::<ReplyRows> {
+        next: page.next,
+        ..ScanPage::default()
     };
-
-    // A page also ends at its own limits, for example after many small rows or deleted keys. The scan then continues.
-    let mut size_bytes = 0;
     for (key, record) in &page.rows {
-        size_bytes += key.len() + record.value.len();
+        encoded
+            .rows
+            .add(key, &record.value, RecordMetadata::of(record))?;
+        encoded.size_bytes += key.len() + record.value.len();
     }
-    page.next.is_some() && size_bytes as u64 >= limit_bytes
+    Ok(encoded)
+}
+
+/// Whether a page has ended because of a limit that the client has set.
+fn has_reached_limit(scan: &ScanQuery, page: &ScanPage<ReplyRows>) -> bool {
+    let has_all_rows = |limit| page.rows.count() as u64 >= limit;
+    // A page also ends at its own limits, for example after many small rows or deleted keys. The scan then continues.
+    let has_all_bytes = |limit| page.next.is_some() && page.size_bytes as u64 >= limit;
+    scan.limit_rows.is_some_and(has_all_rows) || scan.limit_bytes.is_some_and(has_all_bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_types::codec::keyspace;
 
     #[test]
     fn a_page_that_ends_below_the_limit_of_bytes_does_not_end_the_scan() {
@@ -195,10 +207,13 @@ mod tests {
             lease: 0,
             expiry: kvorum_types::Expiry::Never,
         };
-        let page = |rows: usize| ScanPage {
-            rows: vec![(Bytes::from("0123456789"), record.clone()); rows],
-            next: Some(Bytes::from("next")),
-            ..ScanPage::default()
+        let page = |rows: usize| {
+            let page = ScanPage {
+                rows: vec![(keyspace::user_key(b"012345678"), record.clone()); rows],
+                next: Some(Bytes::from("next")),
+                ..ScanPage::default()
+            };
+            encode_page(page).expect("has user keys")
         };
         assert!(!has_reached_limit(&scan, &page(0)));
         assert!(!has_reached_limit(&scan, &page(9)));

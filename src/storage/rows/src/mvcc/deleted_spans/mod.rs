@@ -190,7 +190,7 @@ impl View for SkippingView<'_> {
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
-        Box::new(scan::SkippingScan::new(self, range, direction, at))
+        RowIter::new(scan::SkippingScan::new(self, range, direction, at))
     }
 
     fn prefetch(&self, keys: Vec<&Bytes>) {

@@ -9,11 +9,9 @@
 //! learned      [-------------]          from after a, up to and including e
 //! ```
 
-use bytes::Bytes;
-
 use super::set::{DeletedSpan, above, below, only};
 use super::{MAX_RUN_ROWS, MIN_RUN_ROWS, SkippingView};
-use crate::engine::{Family, KeyValue, RowIter};
+use crate::engine::{BorrowedRow, Family, RowCursor, RowIter};
 use crate::mvcc::row_format::tombstone_ts;
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
@@ -21,21 +19,8 @@ use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 const MAX_SHORT_RUNS: usize = 8;
 
 pub(super) struct SkippingScan<'v> {
-    view: &'v SkippingView<'v>,
-    direction: Direction,
-    /// The timestamp of the snapshot that is read.
-    read_ts: Timestamp,
     rows: RowIter<'v>,
-    /// The range that `rows` scans, or `None` if nothing is left.
-    rest: Option<KeyRange>,
-    /// The last key of `rows` before the current run. Reusing this buffer is cheaper than sharing each key.
-    before_run: Option<Vec<u8>>,
-    /// The last key of the current run.
-    last_tombstone: Bytes,
-    /// The length of the current run.
-    run_rows: usize,
-    /// The number of runs below [`MAX_RUN_ROWS`] that this scan has learned.
-    short_runs: usize,
+    runs: Runs<'v>,
 }
 
 impl<'v> SkippingScan<'v> {
@@ -45,21 +30,67 @@ impl<'v> SkippingScan<'v> {
         direction: Direction,
         read_ts: Timestamp,
     ) -> Self {
-        let mut scan = Self {
+        let mut runs = Runs {
             view,
             direction,
             read_ts,
-            rows: Box::new(std::iter::empty()),
             rest: None,
+            has_jumped: false,
             before_run: None,
-            last_tombstone: Bytes::new(),
+            last_tombstone: Vec::new(),
             run_rows: 0,
             short_runs: 0,
         };
-        scan.seek(Some(range.clone()));
-        scan
+        runs.seek(Some(range.clone()));
+        let rows = RowIter::empty();
+        Self { rows, runs }
+    }
+}
+
+impl RowCursor for SkippingScan<'_> {
+    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
+        let runs = &mut self.runs;
+        if std::mem::take(&mut runs.has_jumped) {
+            self.rows = match &runs.rest {
+                Some(range) => runs.view.base.scan(Family::Current, range, runs.direction),
+                None => RowIter::empty(),
+            };
+        }
+
+        let row = self.rows.advance()?;
+        match row {
+            Some(row) => runs.on_row(row)?,
+            None => runs.end_run(None)?,
+        }
+        Ok(row)
     }
 
+    fn current(&self) -> Option<BorrowedRow<'_>> {
+        self.rows.current()
+    }
+}
+
+/// Follows the runs of a scan, and decides where it continues.
+struct Runs<'v> {
+    view: &'v SkippingView<'v>,
+    direction: Direction,
+    /// The timestamp of the snapshot that is read.
+    read_ts: Timestamp,
+    /// The range that is being scanned, or `None` if nothing is left.
+    rest: Option<KeyRange>,
+    /// Whether the scan must start again at the beginning of `rest`.
+    has_jumped: bool,
+    /// The last key of `rest` before the current run.
+    before_run: Option<Vec<u8>>,
+    /// The last key of the current run.
+    last_tombstone: Vec<u8>,
+    /// The length of the current run.
+    run_rows: usize,
+    /// The number of runs below [`MAX_RUN_ROWS`] that this scan has learned.
+    short_runs: usize,
+}
+
+impl Runs<'_> {
     /// Continues with `rest`, after the spans at its beginning.
     fn seek(&mut self, mut rest: Option<KeyRange>) {
         let view = self.view;
@@ -72,11 +103,8 @@ impl<'v> SkippingScan<'v> {
         }
         drop(set);
 
-        self.rows = match &rest {
-            Some(range) => view.base.scan(Family::Current, range, self.direction),
-            None => Box::new(std::iter::empty()),
-        };
         self.rest = rest;
+        self.has_jumped = true;
         self.before_run = None;
         self.run_rows = 0;
     }
@@ -96,7 +124,7 @@ impl<'v> SkippingScan<'v> {
     }
 
     /// Extends or ends the current run. If the row is in a known span, jumps to the end of the span.
-    fn on_row(&mut self, (key, raw): &KeyValue) -> Result<()> {
+    fn on_row(&mut self, (key, raw): BorrowedRow<'_>) -> Result<()> {
         let is_deleted = tombstone_ts(raw)?.is_some_and(|deleted_at| deleted_at <= self.read_ts);
         if !is_deleted {
             return self.end_run(Some(key));
@@ -110,7 +138,7 @@ impl<'v> SkippingScan<'v> {
             return self.jump_over(&span.range);
         }
 
-        self.last_tombstone = key.clone();
+        key.clone_into(&mut self.last_tombstone);
         self.run_rows += 1;
         if self.run_rows == MAX_RUN_ROWS {
             return self.end_run(Some(key));
@@ -132,7 +160,7 @@ impl<'v> SkippingScan<'v> {
     ///
     /// The learned range ends at the last tombstone, and not at `key`. New keys are usually written just behind that
     /// tombstone, and a span must not contain a live row.
-    fn end_run(&mut self, key: Option<&Bytes>) -> Result<()> {
+    fn end_run(&mut self, key: Option<&[u8]>) -> Result<()> {
         if self.run_rows >= MIN_RUN_ROWS {
             // Express the end of the run as the range of all keys after it, which works in both directions.
             let last_tombstone = only(&self.last_tombstone);
@@ -142,11 +170,7 @@ impl<'v> SkippingScan<'v> {
         }
 
         match key {
-            Some(key) => {
-                let buffer = self.before_run.get_or_insert_default();
-                buffer.clear();
-                buffer.extend_from_slice(key);
-            }
+            Some(key) => key.clone_into(self.before_run.get_or_insert_default()),
             None => self.before_run = None,
         }
         self.run_rows = 0;
@@ -181,23 +205,5 @@ impl<'v> SkippingScan<'v> {
             Some(key) => self.after(&passed, &only(key)),
             None => Some(passed),
         }
-    }
-}
-
-impl Iterator for SkippingScan<'_> {
-    type Item = Result<KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let next = self.rows.next();
-        let handled = match &next {
-            Some(Ok(row)) => self.on_row(row),
-            Some(Err(error)) => Err(error.clone()),
-            None => self.end_run(None),
-        };
-        if let Err(error) = handled {
-            self.seek(None);
-            return Some(Err(error));
-        }
-        next
     }
 }
