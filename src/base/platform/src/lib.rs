@@ -16,6 +16,7 @@ mod erased_box;
 #[cfg(feature = "server")]
 pub mod fs;
 mod future_set;
+mod gathering;
 mod keyed_locks;
 pub mod net;
 #[cfg(feature = "server")]
@@ -38,6 +39,7 @@ pub use aligned_timer::AlignedTimer;
 pub use byte_semaphore::{BytePermit, ByteSemaphore};
 pub use erased_box::ErasedBox;
 pub use future_set::{FutureSet, run_concurrently};
+pub use gathering::Gathering;
 pub use keyed_locks::KeyedLocks;
 pub use thread::spawn_blocking;
 

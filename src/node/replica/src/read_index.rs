@@ -40,7 +40,7 @@ use crate::peer_call::{CallKind, PeerCall};
 use crate::replica::Replica;
 use crate::timestamps::Allocation;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
-use kvorum_platform::{FutureSet, task};
+use kvorum_platform::{FutureSet, Gathering, task};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
@@ -296,6 +296,7 @@ async fn run_tier(
     slower: Option<QueryQueue>,
 ) {
     let (multiraft, slower) = (&multiraft, slower.as_ref());
+    let gathering = Gathering::default();
     let mut in_flight = FutureSet::default();
     loop {
         // Queries that arrive while the tier has its maximum of messages in flight are sent together.
@@ -306,8 +307,9 @@ async fn run_tier(
         };
         let Some(first) = first else { break };
         // Let the requests that have already arrived join the message.
-        tokio::task::yield_now().await;
+        gathering.wait().await;
         let message = collect_message(first, &mut queries);
+        gathering.record(message.len());
         if !message.is_empty() {
             in_flight.push(async move {
                 let replies = send(multiraft, leader, tier, &message).await;

@@ -15,6 +15,7 @@ use crate::LeaderId;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
+use kvorum_platform::Gathering;
 use kvorum_platform::task::SharedTask;
 use kvorum_types::{NodeId, Result, ShardId, codec};
 
@@ -59,6 +60,7 @@ struct PeerQueries {
     next: Mutex<Query>,
     /// Runs the futures of [`send_next_query`].
     senders: SharedTask,
+    gathering: Gathering,
 }
 
 impl Default for PeerQueries {
@@ -67,6 +69,7 @@ impl Default for PeerQueries {
             in_flight: Semaphore::new(MAX_IN_FLIGHT),
             next: Mutex::default(),
             senders: SharedTask::default(),
+            gathering: Gathering::default(),
         }
     }
 }
@@ -75,6 +78,7 @@ impl Default for PeerQueries {
 #[derive(Default)]
 struct Query {
     shards: BTreeSet<ShardId>,
+    callers: usize,
     reply: Arc<SetOnce<Votes>>,
 }
 
@@ -88,8 +92,8 @@ pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<
 fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
     let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
-    let is_first_caller = query.shards.is_empty();
-    if is_first_caller {
+    query.callers += 1;
+    if query.callers == 1 {
         let sender = send_next_query(Arc::clone(env), node, Arc::clone(&peer));
         peer.senders.run(sender);
     }
@@ -104,9 +108,10 @@ async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
         .await
         .expect("the semaphore is never closed");
     // Let the requests that have already arrived join the message.
-    tokio::task::yield_now().await;
+    peer.gathering.wait().await;
     // From here on, new callers join another message.
     let query = std::mem::take(&mut *peer.next.lock());
+    peer.gathering.record(query.callers);
 
     let request = call(&env, node, &query.shards);
     let votes = match env.closing.run_until_cancelled(request).await {

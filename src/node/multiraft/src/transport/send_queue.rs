@@ -29,7 +29,7 @@ use tonic::Status;
 use super::flow::{FlowWindow, RECEIPT_BYTES};
 use super::frame::{FrameKind, frame_bytes};
 use super::stall_timer::StallTimer;
-use kvorum_platform::{BytePermit, ByteSemaphore};
+use kvorum_platform::{BytePermit, ByteSemaphore, Gathering};
 use kvorum_protocol::internal::v1::{Frame, Frames};
 
 /// Once a message has this size, no more frames are added to it.
@@ -80,6 +80,7 @@ pub struct QueuedMessages {
     flow: Arc<SharedFlow>,
     /// The bulk frame whose remaining pieces must be sent next.
     partial: Option<PartialFrame>,
+    gathering: Gathering,
 }
 
 /// The state of the flow control, which both sides of the queue use.
@@ -114,6 +115,7 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
         end: end_out,
         flow,
         partial: None,
+        gathering: Gathering::default(),
     };
     (queue, messages)
 }
@@ -224,8 +226,7 @@ impl QueuedMessages {
                 queued = self.urgent.recv() => first_urgent = Some(queued?),
                 () = self.flow.changed.notified() => {}
             }
-            // Let the tasks that are ready add their frames, because a message costs much more than a frame.
-            tokio::task::yield_now().await;
+            self.gathering.wait().await;
 
             // Fill the message in the order of priority: urgent frames, a receipt, and then bulk frames.
             let mut frames = self.take_urgent(first_urgent);
@@ -239,6 +240,8 @@ impl QueuedMessages {
             if has_capacity {
                 self.take_bulk(first_bulk, is_blocked, &mut frames);
             }
+
+            self.gathering.record(frames.len());
 
             // There may be nothing to send, for example if a receipt has ended the wait while both lanes are empty.
             if !frames.is_empty() {
