@@ -3,6 +3,7 @@
 mod backups;
 mod cancellation;
 mod commit_costs;
+mod contention;
 mod copies;
 mod cut_links;
 mod deadlines;

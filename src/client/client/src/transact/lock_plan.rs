@@ -43,14 +43,22 @@ impl<'e> ConflictCause<'e> {
         self.reason == Some(ConflictReason::RolledBack)
     }
 
-    /// Returns those keys of a failed commit that may have caused the conflict.
+    /// Returns those keys of a failed commit that may have caused the conflict, or would cause the next one. Both lists
+    /// are sorted.
     fn suspect_keys(&self, reads: Vec<Bytes>, writes: Vec<Bytes>) -> Vec<Bytes> {
+        let can_lock_all = writes.len() + reads.len() <= limits::MAX_TXN_LOCKS;
         if let Some(key) = self.key
             && (reads.contains(key) || writes.contains(key))
         {
-            return vec![key.clone()];
+            // The error names only one key. If transactions on the same keys each locked another one, their commits would
+            // wait for each other, in a cycle that the deadlock detector can't see.
+            let mut suspects = vec![key.clone()];
+            if can_lock_all {
+                let is_written = |read: &Bytes| writes.binary_search(read).is_ok();
+                suspects.extend(reads.into_iter().filter(is_written));
+            }
+            return suspects;
         }
-        let can_lock_all = writes.len() + reads.len() <= limits::MAX_TXN_LOCKS;
         if self.is_rollback() && can_lock_all {
             return [writes, reads].concat();
         }
