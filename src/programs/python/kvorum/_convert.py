@@ -1,9 +1,10 @@
 """Conversions between the public types and those of the native module."""
 
+import dataclasses
 import math
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta, timezone
-from typing import Any
+from typing import Any, cast
 
 from . import _json, _native
 from ._json import Scalar
@@ -96,8 +97,18 @@ def workflow_payload(data: object) -> tuple[str, bytes]:
     return "json/plain", to_json(data).encode()
 
 
+_UnfrozenRecord = dataclasses.make_dataclass("_UnfrozenRecord", [field.name for field in dataclasses.fields(Record)], slots=True)
+
+
+def new_record(*native: Any) -> Record:
+    """Like `Record(*native)`, in a third of the time: a frozen class needs a call to set each field."""
+    record = _UnfrozenRecord(*native)
+    record.__class__ = Record
+    return cast(Record, record)
+
+
 def record(native: Any) -> Record | None:
-    return None if native is None else Record(*native)
+    return None if native is None else new_record(*native)
 
 
 def index_progress(fields: dict[str, Any]) -> IndexProgress:

@@ -148,7 +148,7 @@ class Txn:
         Raises:
             Error: From the stream, as for `Client.scan` and `get`.
         """
-        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), Record)
+        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), _convert.new_record)
 
     def scan_skip_locked(
         self,

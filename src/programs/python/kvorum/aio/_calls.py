@@ -28,7 +28,7 @@ class Stream(Generic[T]):
     """An iterator that fetches its items as they are needed. An interrupted wait loses no items.
 
     Iterating raises the errors of the scan, query or subscription. After an `Error`, each further read raises it again.
-    A read raises `RuntimeError` while another thread or task is reading.
+    A read raises `RuntimeError` while another thread or task is waiting for items.
     """
 
     def __init__(self, native: _native.Stream, convert: Callable[..., T]) -> None:
@@ -48,25 +48,31 @@ class Stream(Generic[T]):
     async def __anext__(self) -> T:
         if self._error is not None:
             raise self._error
-        if not self._fetching.acquire(blocking=False):
-            raise RuntimeError("another task or thread is already reading from this stream")
         try:
             while not self._items:
-                # After an interruption, continue the same fetch, so that its items are not lost.
-                self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
-                self._items.extend(await wait(self._fetch))
-                self._fetch = None
-                if not self._items:
-                    raise StopAsyncIteration
-                # A query can send a warning before its first item.
-                if isinstance(self._items[0], str):
-                    warnings.warn(self._items.popleft(), IncompleteResultsWarning, stacklevel=2)
+                await self._fetch_items()
             return self._convert(*self._items.popleft())
         except Error as error:
             self._error = error
             raise
+
+    async def _fetch_items(self) -> None:
+        if not self._fetching.acquire(blocking=False):
+            raise RuntimeError("another task or thread is already reading from this stream")
+        try:
+            # After an interruption, continue the same fetch, so that its items are not lost.
+            self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
+            items = await wait(self._fetch)
+            self._fetch = None
+            if not items:
+                raise StopAsyncIteration
+            # A query can send a warning before its first item.
+            warning = items.pop(0) if isinstance(items[0], str) else None
+            self._items.extend(items)
         finally:
             self._fetching.release()
+        if warning is not None:
+            warnings.warn(warning, IncompleteResultsWarning, stacklevel=3)
 
     async def all(self) -> list[T]:
         """Returns all remaining items. A subscription has no last item until it is closed.

@@ -251,7 +251,7 @@ class Client:
             TooOldError: The versions at the scan's timestamp have been garbage-collected.
             UnavailableError: A page could not be read before the deadline.
         """
-        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit, at), Record)
+        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit, at), _convert.new_record)
 
     async def count(self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None) -> int:
         """Returns the exact number of keys that `scan` would return for these arguments, without fetching them.
