@@ -37,7 +37,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
-use sections::overview::grpc_client;
+use sections::overview::{grpc_client, sharded_postgres};
 use sections::{
     compare, failover, growth, overview, queue, reclaim, resize, run, scale, search, sink, tpcc,
     transactions,
@@ -76,11 +76,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let result = if std::env::args_os()
-        .nth(1)
-        .is_some_and(|first| first == grpc_client::COMMAND)
-    {
+    let command = std::env::args_os().nth(1).unwrap_or_default();
+    let result = if command == grpc_client::COMMAND {
         grpc_client::run(Parser::parse_from(std::env::args_os().skip(1))).await
+    } else if command == sharded_postgres::COMMAND {
+        sharded_postgres::run(Parser::parse_from(std::env::args_os().skip(1))).await
     } else {
         let args = Args::parse();
         tokio::select! {

@@ -9,7 +9,8 @@ use tokio::time::sleep;
 
 use super::processes::{self, ClientTotals};
 use super::report::Figures;
-use super::{KEYS, Workload, grpc_client, pgbench};
+use super::sharded_postgres::{self, ShardedPostgres};
+use super::{KEYS, OverviewLoad, Workload, grpc_client, pgbench};
 use crate::Result;
 use crate::options::BenchOptions;
 use crate::replicated_postgres::ReplicatedPostgres;
@@ -29,6 +30,7 @@ pub enum Contender {
     ThreeShards,
     Baseline,
     Postgres,
+    TwoPhasePostgres,
     Grpc,
     Etcd,
     Python,
@@ -42,6 +44,7 @@ impl Contender {
             Self::Kvorum,
             Self::ThreeShards,
             Self::Postgres,
+            Self::TwoPhasePostgres,
             Self::Grpc,
             Self::Etcd,
         ];
@@ -54,12 +57,17 @@ impl Contender {
         all.into_iter()
     }
 
+    pub fn runs(self, load: OverviewLoad) -> bool {
+        self != Self::TwoPhasePostgres || load == OverviewLoad::Rmw
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Kvorum => "kvorum",
             Self::ThreeShards => "kvorum, 3 shards",
             Self::Baseline => "baseline",
             Self::Postgres => "PostgreSQL",
+            Self::TwoPhasePostgres => "PostgreSQL, 2 shards",
             Self::Grpc => "kvorum, unary gRPC",
             Self::Etcd => "etcd",
             Self::Python => "kvorum, Python",
@@ -71,10 +79,14 @@ impl Contender {
     pub fn peers(self) -> &'static [Self] {
         match self {
             Self::Kvorum => &[Self::Postgres, Self::Baseline],
-            Self::ThreeShards => &[Self::Postgres],
+            Self::ThreeShards => &[Self::Postgres, Self::TwoPhasePostgres, Self::Kvorum],
             Self::Grpc => &[Self::Etcd],
             Self::Python => &[Self::Psycopg],
-            Self::Baseline | Self::Postgres | Self::Etcd | Self::Psycopg => &[],
+            Self::Baseline
+            | Self::Postgres
+            | Self::TwoPhasePostgres
+            | Self::Etcd
+            | Self::Psycopg => &[],
         }
     }
 
@@ -92,6 +104,7 @@ enum Cluster {
     /// The nodes of kvorum or etcd, and the addresses that their clients get.
     Nodes(Box<Servers>, String),
     Postgres(Box<ReplicatedPostgres>),
+    ShardedPostgres(Box<ShardedPostgres>),
 }
 
 impl Cluster {
@@ -99,6 +112,7 @@ impl Cluster {
         match self {
             Self::Nodes(servers, _) => servers.cpu_times(),
             Self::Postgres(servers) => servers.cpu_times(),
+            Self::ShardedPostgres(shards) => shards.cpu_times(),
         }
     }
 
@@ -106,6 +120,7 @@ impl Cluster {
         match self {
             Self::Nodes(_, endpoints) => endpoints.clone(),
             Self::Postgres(servers) => servers.primary.url(),
+            Self::ShardedPostgres(shards) => shards.address(),
         }
     }
 }
@@ -125,7 +140,7 @@ impl<'a> Clusters<'a> {
     pub fn postgres_version(&self) -> Option<String> {
         match self.running.get(&Contender::Postgres)? {
             Cluster::Postgres(servers) => Some(servers.version.clone()),
-            Cluster::Nodes(..) => None,
+            Cluster::Nodes(..) | Cluster::ShardedPostgres(_) => None,
         }
     }
 
@@ -137,7 +152,12 @@ impl<'a> Clusters<'a> {
         }
         let value_bytes = self.options.value_bytes as usize;
         let cluster = match contender {
-            Contender::Postgres => Cluster::Postgres(Box::new(pgbench::start(value_bytes).await?)),
+            Contender::Postgres => {
+                Cluster::Postgres(Box::new(pgbench::start(KEYS, value_bytes).await?))
+            }
+            Contender::TwoPhasePostgres => {
+                Cluster::ShardedPostgres(Box::new(ShardedPostgres::start(value_bytes).await?))
+            }
             Contender::Etcd => {
                 let servers = Servers::etcd(&self.options.etcd, None).await?;
                 // Requests are cheapest at the leader.
@@ -173,6 +193,9 @@ impl<'a> Clusters<'a> {
         sleep(COOL_DOWN).await;
 
         let after = cluster.cpu_times()?;
+        if let Cluster::ShardedPostgres(shards) = cluster {
+            shards.check().await?;
+        }
         let used = after
             .iter()
             .zip(before)
@@ -213,6 +236,7 @@ impl<'a> Clusters<'a> {
         let (program, arguments): (&Path, &[&str]) = match contender {
             Contender::Grpc => (&own, &[grpc_client::COMMAND, "kvorum"]),
             Contender::Etcd => (&own, &[grpc_client::COMMAND, "etcd"]),
+            Contender::TwoPhasePostgres => (&own, &[sharded_postgres::COMMAND]),
             Contender::Python => (python()?, &["-c", PYTHON_CLIENT, "kvorum"]),
             Contender::Psycopg => (python()?, &["-c", PYTHON_CLIENT, "psycopg"]),
             _ => (

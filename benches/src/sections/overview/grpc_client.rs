@@ -13,11 +13,10 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::processes::ClientReport;
+use super::processes::print_report;
 use super::{KEYS, OverviewLoad, SCANNED_ROWS};
 use crate::Result;
 use crate::data::{key, random_bytes};
-use crate::load::histogram;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::ErrorKind;
 
@@ -91,20 +90,7 @@ pub async fn run(args: ClientArgs) -> Result<()> {
     let callers: JoinSet<_> = (0..args.clients)
         .map(|_| call_until(stub.clone(), args.clone(), end))
         .collect();
-    let finished = callers.join_all().await;
-    let took = began.elapsed();
-
-    let mut latencies = histogram()?;
-    for latencies_us in finished {
-        for latency_us in latencies_us? {
-            latencies.saturating_record(latency_us);
-        }
-    }
-    println!(
-        "{}",
-        serde_json::to_string(&ClientReport::of(&latencies, took))?
-    );
-    Ok(())
+    print_report(callers, began).await
 }
 
 /// Returns the latency of each operation, in microseconds.

@@ -8,6 +8,7 @@ pub mod grpc_client;
 mod pgbench;
 mod processes;
 mod report;
+pub mod sharded_postgres;
 
 use std::fmt;
 use std::time::Duration;
@@ -104,6 +105,7 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         };
         for &load in OverviewLoad::value_variants() {
             let mut rows = Contender::available(options)
+                .filter(|contender| contender.runs(load))
                 .map(|contender| OverviewRow {
                     clients,
                     load,

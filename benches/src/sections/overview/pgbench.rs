@@ -19,12 +19,16 @@ fn key(number: &str) -> String {
     format!("'bench/' || lpad({number}::int::text, 12, '0')")
 }
 
-/// Starts the servers, and writes all keys.
-pub async fn start(value_bytes: usize) -> Result<ReplicatedPostgres> {
-    let servers =
-        ReplicatedPostgres::start(&["shared_buffers = '256MB'", "max_connections = 300"]).await?;
+/// Starts the servers, and writes this number of keys.
+pub async fn start(keys: u64, value_bytes: usize) -> Result<ReplicatedPostgres> {
+    let settings = [
+        "shared_buffers = '256MB'",
+        "max_connections = 300",
+        "max_prepared_transactions = 300",
+    ];
+    let servers = ReplicatedPostgres::start(&settings).await?;
     let rows = format!(
-        "SELECT {}, repeat('x', {value_bytes}) FROM generate_series(0, {KEYS} - 1) number",
+        "SELECT {}, repeat('x', {value_bytes}) FROM generate_series(0, {keys} - 1) number",
         key("number")
     );
     for statement in [

@@ -1,14 +1,16 @@
 //! Runs client processes that print the JSON of `kvorum bench`.
 
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
 
 use crate::Result;
+use crate::load::histogram;
 use crate::report::median;
 use crate::servers::own_cpu_time;
 
@@ -116,6 +118,22 @@ pub async fn outputs(
         outputs.push(output.stdout);
     }
     Ok((outputs, own_cpu_time()?.saturating_sub(cpu_before)))
+}
+
+/// Waits for the callers of a client process, which return their latencies in microseconds, and prints its report.
+pub async fn print_report(callers: JoinSet<Result<Vec<u64>>>, began: Instant) -> Result<()> {
+    let finished = callers.join_all().await;
+    let took = began.elapsed();
+
+    let mut latencies = histogram()?;
+    for latencies_us in finished {
+        for latency_us in latencies_us? {
+            latencies.saturating_record(latency_us);
+        }
+    }
+    let report = ClientReport::of(&latencies, took);
+    println!("{}", serde_json::to_string(&report)?);
+    Ok(())
 }
 
 #[cfg(test)]
