@@ -113,6 +113,11 @@ impl NativeStream {
         }
         self.items.with(|items| {
             self.closed.cancel();
+            // A task would wake another thread, and each transaction closes a stream.
+            if let Ok(mut unused) = items.try_lock() {
+                unused.clear();
+                return Ok(());
+            }
             let items = Arc::clone(items);
             tokio::spawn(async move { items.lock().await.clear() });
             Ok(())
