@@ -25,7 +25,7 @@ const MIN_RETRY_TIME: Duration = Duration::from_millis(10);
 /// The maximum number of consecutive leader hints that are followed without a pause. A longer series of hints
 /// probably means that two nodes name each other as the leader.
 const MAX_HOPS: u32 = 3;
-/// The maximum number of times that a write gets a new id after a node rejected its id as too old.
+/// The maximum number of times in a row that a write gets a new id after a node rejected its id as too old.
 const MAX_RENEWALS: u32 = 3;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -215,6 +215,8 @@ impl<'a> RetryState<'a> {
 
     fn back_off(&mut self, jitter: f64) -> RetryDecision {
         self.hops = 0;
+        // An id can become too old during any wait, because a full disk makes a shard forget its requests early.
+        self.renewals = 0;
         RetryDecision::After(self.backoff.next_delay_with(jitter))
     }
 
@@ -368,6 +370,17 @@ mod tests {
             attempts.on_failure(no_reply(), 0.5);
             let decision = attempts.on_failure(error_reply(kind), 0.5);
             assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
+        }
+    }
+
+    #[test]
+    fn a_write_that_keeps_waiting_can_renew_its_id_after_each_wait() {
+        let mut attempts = RetryState::new(SendMode::Write);
+        for _ in 0..10 * MAX_RENEWALS {
+            let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
+            assert!(matches!(decision, RetryDecision::RenewId));
+            let decision = attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
+            assert!(matches!(decision, RetryDecision::After(_)));
         }
     }
 

@@ -80,8 +80,8 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
         Refusal::TooOld { age_ms } => Error::new(
             ErrorKind::TooOld,
             format!(
-                "the request id is {age_ms} ms old, but retries are only recognized for {} ms. An earlier \
-                 attempt may have taken effect: read the key before retrying",
+                "the request id is {age_ms} ms old, but retries are only recognized for {} ms, or less if a \
+                 full disk was freed. An earlier attempt may have taken effect: read the key before retrying",
                 kvorum_types::limits::MAX_COMMAND_AGE_MS
             ),
         ),
