@@ -18,6 +18,7 @@ mod progress;
 mod protected_history;
 mod read_costs;
 mod readiness;
+mod shard_reads;
 mod sick_disks;
 mod support;
 mod transaction_rules;

@@ -16,7 +16,7 @@ use crate::support::{ETCD_PORT, SECOND, Scenario, run};
 
 /// Pauses the leader of the shard that begins at `start` for four seconds, and then during `write`. Runs `read` when the
 /// node continues. Its links to its followers return a second later.
-async fn pause_leader<T>(
+pub async fn pause_leader<T>(
     cluster: &Scenario,
     start: &[u8],
     write: impl Future,

@@ -24,6 +24,10 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self(2);
     /// Adds the records of access that has ended, and the callers of Nexus endpoints.
     pub const REVOCATIONS: Self = Self(3);
+    /// The first version in which a leader returns records and votes together with a read index.
+    pub const KEY_QUERIES: Self = Self(3);
+    /// The first version in which a leader reports the transactions that also use the next shard.
+    pub const CROSSING_REPORTS: Self = Self(3);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self::REVOCATIONS;
 

@@ -27,6 +27,11 @@ use super::{ClusterView, PlacementAction, PlacementDecision, PlacementReason, Pl
 
 /// No slices are split off once automatic splits have added this number of shards for each node.
 const MAX_SHARDS_PER_NODE: usize = 2;
+/// Busy neighbours are merged if more of their requests use both, because the boundary then adds almost half to their work.
+/// This is three times the limit for a split, so the merged shard is not split there again.
+const MERGE_CROSSING_PERCENT: u64 = 15;
+/// A write costs the nodes about as much as this many reads.
+const READS_PER_WRITE: u64 = 3;
 
 /// Compares the number of shards that automatic splits have added with its limit.
 fn compare_with_limit(cluster: &ClusterLoad<'_>, view: &ClusterView) -> std::cmp::Ordering {
@@ -265,7 +270,8 @@ pub(super) fn next_merge<'a>(
             && fit_together(cluster, left, right)
         {
             let has_tiny_shard = cluster.sizes.is_tiny(left) || cluster.sizes.is_tiny(right);
-            let is_urgent = has_too_many_shards || has_tiny_shard;
+            let is_urgent =
+                has_too_many_shards || has_tiny_shard || costly_crossing(left, right).is_some();
             merges.extend(plan_merge(cluster, left, right, is_urgent));
         }
     }
@@ -317,10 +323,26 @@ fn plan_merge<'a>(
     ))
 }
 
-/// Returns whether the merged shard would be well below the limits at which it is split.
+/// Returns whether the merged shard would be well below the limits at which it is split. Its load is no obstacle if the
+/// boundary causes much of it.
 fn fit_together(cluster: &ClusterLoad<'_>, left: &PlacementShard, right: &PlacementShard) -> bool {
     left.voters.len() == right.voters.len()
         && cluster.sizes.allows_merge(left.bytes + right.bytes)
-        && left.busy_percent + right.busy_percent <= MAX_BUSY_PERCENT * 2 / 3
-        && left.reads_per_s + right.reads_per_s <= MAX_READS_PER_S * 2 / 3
+        && (!left.is_too_busy_with(right) || costly_crossing(left, right).is_some())
+}
+
+/// Returns the percentage of the requests that cross the boundary between two neighbours, if it is a reason to merge them.
+pub(super) fn costly_crossing(left: &PlacementShard, right: &PlacementShard) -> Option<u64> {
+    // Both leaders have counted each crossing transaction.
+    let writes_per_s =
+        (left.writes_per_s + right.writes_per_s).saturating_sub(right.crossing_per_s);
+    let reads_per_s = left.reads_per_s + right.reads_per_s;
+    let percent = crossing_percent(right.crossing_per_s, writes_per_s, reads_per_s);
+    (percent > MERGE_CROSSING_PERCENT).then_some(percent)
+}
+
+/// Returns the share of the transactions that cross a key, as a percentage of the work for all reads and writes.
+pub fn crossing_percent(crossing_per_s: u64, writes_per_s: u64, reads_per_s: u64) -> u64 {
+    let work = writes_per_s + reads_per_s / READS_PER_WRITE;
+    (crossing_per_s * 100 / work.max(1)).min(100)
 }

@@ -182,6 +182,9 @@ pub enum PlacementReason {
     /// The leader is far from the timestamp oracle, which delays each write.
     #[display("a round trip from node {node} to the timestamp oracle takes {round_trip_ms} ms")]
     FarFromOracle { node: NodeId, round_trip_ms: u64 },
+    /// Two-phase commit costs more than the boundary between two shards saves.
+    #[display("{percent} % of the requests are transactions that use both shards")]
+    CrossingTransactions { percent: u64 },
 }
 
 /// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.

@@ -52,6 +52,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
+pub use boundaries::crossing_percent;
 pub use decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 pub use decision::{PlacementAction, PlacementDecision, PlacementReason};
 pub use decommission::check_decommission;

@@ -246,8 +246,11 @@ impl<'a> Planner<'a> {
         if let Some((shard, change)) = alignment {
             self.change(shard, &change);
         } else {
-            let reason = PlacementReason::UnneededBoundary {
-                bytes: left.bytes + right.bytes,
+            let reason = match boundaries::costly_crossing(left, right) {
+                Some(percent) => PlacementReason::CrossingTransactions { percent },
+                None => PlacementReason::UnneededBoundary {
+                    bytes: left.bytes + right.bytes,
+                },
             };
             self.decide(right.id, PlacementAction::Merge { into: left.id }, reason);
         }

@@ -127,8 +127,13 @@ pub struct PlacementShard {
     /// Whether an automatic split has created the shard.
     pub is_automatic: bool,
     /// The left neighbour, if the shard may be merged into it automatically. `None` if the boundary between
-    /// the shards is new or was chosen by an operator, or if one of the shards has a load that can't be divided.
+    /// the shards is new or was chosen by an operator.
     pub merge_into: Option<ShardId>,
+    /// The transactions per second that use both this shard and `merge_into`. Measured only if their load would
+    /// otherwise [prevent the merge](Self::is_too_busy_with).
+    pub crossing_per_s: u64,
+    /// Whether the load is high, but no split would divide it.
+    pub is_indivisible: bool,
 }
 
 impl PlacementShard {
@@ -140,6 +145,14 @@ impl PlacementShard {
     /// Returns whether the load is more than a third of that at which a shard is split.
     pub(super) fn is_loaded(&self) -> bool {
         self.busy_percent > MAX_BUSY_PERCENT / 3 || self.reads_per_s > MAX_READS_PER_S / 3
+    }
+
+    /// Returns whether the load of both shards together would be close to that at which a shard is split.
+    pub fn is_too_busy_with(&self, other: &Self) -> bool {
+        self.is_indivisible
+            || other.is_indivisible
+            || self.busy_percent + other.busy_percent > MAX_BUSY_PERCENT * 2 / 3
+            || self.reads_per_s + other.reads_per_s > MAX_READS_PER_S * 2 / 3
     }
 
     /// Returns whether the load is unknown, but will soon be measured.

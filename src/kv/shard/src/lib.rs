@@ -86,7 +86,9 @@ pub use participant::status::{
 pub use range_validation::RangeValidation;
 pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
-pub use ranges::split_key::{request_span, split_key_for_load, split_key_for_size};
+pub use ranges::split_key::{
+    MAX_CROSSING_PERCENT, next_key_of_txn, request_span, split_key_for_load, split_key_for_size,
+};
 pub use read::{
     ReadAttempt, ResolvedTxns, TxnVisibility, check_in_history, check_readable, read_key,
 };

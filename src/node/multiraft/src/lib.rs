@@ -100,6 +100,7 @@ mod transport;
 mod types;
 
 pub use confirmation::LeaderReply;
+pub use confirmation::vote_queries::{CarriedVotes, VoteCarrier, Votes, stored_votes};
 pub use disk_budget::{DiskPressure, DiskShortage, EntryReservation};
 pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};

@@ -9,6 +9,7 @@
 //! read newest value of a      wait ──────────────────────────────────> read
 //! read newest value of c      read
 //! read at timestamp 10        wait ───────> read
+//! read only c at 20           read
 //! ```
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, KeyRange, Operation, Result, Timestamp};
 
 /// The outcome of a batch of writes. It determines whether the reads that wait for the batch can continue.
@@ -59,6 +61,16 @@ struct OpenBatch {
     shared_outcome: Arc<SetOnce<BatchOutcome>>,
 }
 
+impl OpenBatch {
+    fn touches_any(&self, keys: &[Bytes]) -> bool {
+        keys.iter().any(|key| self.read_write_set.touches(key))
+    }
+
+    fn may_be_at_or_below(&self, ts: Timestamp) -> bool {
+        self.first.is_none_or(|first| first <= ts)
+    }
+}
+
 /// The open batches of one shard: batches of writes whose outcome is not known yet.
 #[derive(Default)]
 pub struct ReadBarrier {
@@ -87,14 +99,24 @@ impl ReadBarrier {
     /// Returns the open batches that touch one of `keys`. Reads of the newest value of one of these keys, and
     /// queries about locks on one of these keys, must wait for these batches.
     pub fn before_latest(&self, keys: &[Bytes]) -> BarrierWait {
-        self.collect(|batch| keys.iter().any(|key| batch.read_write_set.touches(key)))
+        self.collect(|batch| batch.touches_any(keys))
     }
 
     /// Returns the open batches whose timestamps may be at or below `ts`. A read at `ts` must wait for these
     /// batches. `ts` must have been issued.
     pub fn before_snapshot(&self, ts: Timestamp) -> BarrierWait {
         self.newest_read.fetch_max(ts.0, Ordering::SeqCst);
-        self.collect(|batch| batch.first.is_none_or(|first| first <= ts))
+        self.collect(|batch| batch.may_be_at_or_below(ts))
+    }
+
+    /// Like [`before_snapshot`](Self::before_snapshot), for a read of nothing but `keys`.
+    pub fn before_keys_at(&self, keys: &[Bytes], ts: Timestamp) -> BarrierWait {
+        self.newest_read.fetch_max(ts.0, Ordering::SeqCst);
+        self.collect(|batch| {
+            batch.may_be_at_or_below(ts)
+                && batch.touches_any(keys)
+                && !bugs::on(Bug::KeyReadIgnoresBatches)
+        })
     }
 
     /// Returns the oldest open batch whose timestamps are at or above `ts`, if any. Once the log entry of that batch is
@@ -111,7 +133,7 @@ impl ReadBarrier {
         }
     }
 
-    /// Returns the newest timestamp that was passed to `before_snapshot`. All later batches must be above it.
+    /// Returns the newest timestamp that a read has passed to this barrier. All later batches must be above it.
     ///
     /// The oracle ensures this, unless the system shard takes timestamps without confirming its leadership: a read may
     /// have brought a larger timestamp from a newer leader. So the sequencer compares such timestamps with this one.

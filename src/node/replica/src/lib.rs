@@ -12,6 +12,7 @@
 //! ```text
 //! readiness        on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
 //! read_index       on a follower, asks the leader how much of the log it must apply first
+//! shard_reads      does both for keys in several shards, with one message to each other leader
 //! reads            reads the rows
 //! blocking_reads   moves the read to another thread if the rows are not in memory
 //! ```
@@ -52,6 +53,7 @@ mod single_replica;
 pub mod local_replicas;
 pub mod readiness;
 pub mod reads;
+pub mod shard_reads;
 pub mod system_cache;
 
 pub mod changes;

@@ -58,6 +58,7 @@ pub enum CallKind {
     Retire = 80,
     Redundancy = 81,
     Disputed = 82,
+    Crossing = 83,
 }
 
 impl CallKind {
@@ -74,6 +75,7 @@ impl CallKind {
             Self::GetMap
             | Self::Report
             | Self::LastReport
+            | Self::Crossing
             | Self::StoreVersion
             | Self::DiskState
             | Self::Clock => PeerCallClass::Status,

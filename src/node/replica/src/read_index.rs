@@ -19,7 +19,8 @@
 //! for later reads. A query that would hold up its message is sent again in a slower [`RetryTier`].
 //!
 //! If the leader is also the timestamp oracle, a query can ask for a new timestamp together with its index. The leader
-//! first allocates the timestamp, and then waits for the batches below it.
+//! first allocates the timestamp, and then waits for the batches below it. For a [read of several shards](crate::shard_reads),
+//! the leader also returns small records and votes.
 //!
 //! [Ongaro's dissertation]: https://github.com/ongardie/dissertation
 
@@ -38,11 +39,12 @@ use tokio::time::Instant;
 use crate::local_replicas::LocalReplicas;
 use crate::peer_call::{CallKind, PeerCall};
 use crate::replica::Replica;
+use crate::shard_reads::leader::{KeysQuery, KeysReply, RecordBudget};
 use crate::timestamps::Allocation;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
 use kvorum_platform::{FutureSet, Gathering, task};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
+use kvorum_types::{ClusterVersion, Error, NodeId, Result, ShardId, Timestamp};
 
 /// Requests read indexes from a leader.
 pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> =
@@ -97,13 +99,16 @@ pub enum ReadRequirement {
     /// All writes up to this timestamp. The timestamp must have been allocated before the read index is
     /// requested.
     Snapshot(Timestamp),
+    /// The writes of some keys up to a timestamp. The leader replies with [`ReadIndexReply::Keys`].
+    Keys(KeysQuery),
 }
 
 impl ReadRequirement {
-    fn key_count(&self) -> usize {
+    /// Returns the keys to which the requirement is limited, if any.
+    pub(crate) fn keys(&self) -> &[Bytes] {
         match self {
-            Self::Latest(keys) => keys.len(),
-            Self::Snapshot(_) => 1,
+            Self::Latest(keys) | Self::Keys(KeysQuery { keys, .. }) => keys,
+            Self::Snapshot(_) => &[],
         }
     }
 }
@@ -119,7 +124,7 @@ struct ReadIndexQuery {
 impl ReadIndexQuery {
     fn key_count(&self) -> usize {
         match &self.requirement {
-            Some(requirement) => requirement.key_count(),
+            Some(requirement) => requirement.keys().len().max(1),
             None => 1,
         }
     }
@@ -149,7 +154,7 @@ pub struct ReadIndexRequest {
     queries: Vec<ReadIndexQuery>,
 }
 
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Clone, Serialize, Deserialize, Debug)]
 pub enum ReadIndexReply {
     Index(GrantedIndex),
     /// The leader was still waiting for a write or a majority after the timeout. The query should be sent again
@@ -159,11 +164,26 @@ pub enum ReadIndexReply {
     Failed {
         reason: String,
     },
+    Keys(KeysReply),
+}
+
+impl ReadIndexReply {
+    fn into_index(self) -> Result<GrantedIndex> {
+        match self {
+            Self::Index(granted) => Ok(granted),
+            _ => Err(wrong_reply()),
+        }
+    }
+}
+
+fn wrong_reply() -> Error {
+    Error::corrupt("a leader has answered a query for a read index with the wrong kind of reply")
 }
 
 struct PendingQuery {
     query: ReadIndexQuery,
-    result: oneshot::Sender<Result<GrantedIndex>>,
+    /// Receives only the replies that answer the query.
+    result: oneshot::Sender<Result<ReadIndexReply>>,
 }
 
 type QueryQueue = mpsc::UnboundedSender<PendingQuery>;
@@ -198,15 +218,39 @@ impl ReadIndexClient {
         requirement: ReadRequirement,
         deadline: Instant,
     ) -> Result<u64> {
-        let granted = self
-            .query(leader, group.id(), Some(requirement), deadline)
-            .await?;
-        granted.index.accept(Some(group))
+        let reply = self.query(leader, group.id(), Some(requirement), deadline);
+        reply.await?.into_index()?.index.accept(Some(group))
+    }
+
+    /// Like [`fetch`](Self::fetch), for a query that [`supports_keys`](Self::supports_keys) allows.
+    pub(crate) async fn fetch_keys(
+        &self,
+        leader: NodeId,
+        shard: ShardId,
+        query: KeysQuery,
+        deadline: Instant,
+    ) -> Result<KeysReply> {
+        let requirement = Some(ReadRequirement::Keys(query));
+        match self.query(leader, shard, requirement, deadline).await? {
+            ReadIndexReply::Keys(reply) => Ok(reply),
+            _ => Err(wrong_reply()),
+        }
+    }
+
+    /// Returns whether the other nodes know [`ReadRequirement::Keys`]. A node connects only to those that support its version.
+    pub(crate) fn supports_keys(&self) -> bool {
+        let multiraft = self.multiraft.upgrade();
+        multiraft.is_some_and(|multiraft| multiraft.version().get() >= ClusterVersion::KEY_QUERIES)
+    }
+
+    /// Returns this node's replica of the system shard.
+    pub(crate) fn oracle_group(&self) -> Option<Arc<Group>> {
+        self.multiraft.upgrade()?.group(ShardId::SYSTEM)
     }
 
     /// Returns this node's replica of the system shard, if it follows the node `leader`.
     pub fn oracle_group_led_by(&self, leader: NodeId) -> Option<Arc<Group>> {
-        let system = self.multiraft.upgrade()?.group(ShardId::SYSTEM)?;
+        let system = self.oracle_group()?;
         if system.leadership().other_leader() != Some(leader) {
             return None;
         }
@@ -221,8 +265,8 @@ impl ReadIndexClient {
         system: &Group,
         deadline: Instant,
     ) -> Result<IndexWithTimestamp> {
-        let GrantedIndex { index, timestamp } =
-            self.query(leader, group.id(), None, deadline).await?;
+        let reply = self.query(leader, group.id(), None, deadline).await?;
+        let GrantedIndex { index, timestamp } = reply.into_index()?;
         let timestamp = timestamp
             .ok_or_else(|| Error::corrupt(format!("node {leader} has omitted a timestamp")))?;
         Ok(IndexWithTimestamp {
@@ -237,7 +281,7 @@ impl ReadIndexClient {
         shard: ShardId,
         requirement: Option<ReadRequirement>,
         deadline: Instant,
-    ) -> Result<GrantedIndex> {
+    ) -> Result<ReadIndexReply> {
         let (result, receiver) = oneshot::channel();
         let query = PendingQuery {
             query: ReadIndexQuery { shard, requirement },
@@ -327,16 +371,21 @@ fn deliver(
     leader: NodeId,
     slower: Option<&QueryQueue>,
 ) {
-    for (position, pending) in message.into_iter().enumerate() {
-        let reply = replies.as_ref().map(|replies| &replies[position]);
+    // Errors are always `Unavailable`, because a retry may find another leader.
+    let replies: Vec<Result<ReadIndexReply>> = match replies {
+        Ok(replies) => replies.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(Error::unavailable(error.message)); message.len()],
+    };
+    for (pending, reply) in message.into_iter().zip(replies) {
         if let Ok(ReadIndexReply::Timeout) = reply
             && let Some(slower) = slower
         {
             // Can't fail: the task of the slower tier runs as long as this one.
             let _ = slower.send(pending);
         } else {
+            let answer = reply.and_then(|reply| check_answered(reply, leader));
             // An error means that the read has been abandoned.
-            let _ = pending.result.send(index_in(reply, leader));
+            let _ = pending.result.send(answer);
         }
     }
 }
@@ -392,10 +441,10 @@ async fn send(
     Ok(replies)
 }
 
-/// Returns the index in a reply. Errors are always `Unavailable`, because a retry may find another leader.
-fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<GrantedIndex> {
-    match reply.map_err(|error| Error::unavailable(&error.message))? {
-        ReadIndexReply::Index(index) => Ok(*index),
+/// Converts a reply that doesn't answer its query to an error.
+fn check_answered(reply: ReadIndexReply, leader: NodeId) -> Result<ReadIndexReply> {
+    match reply {
+        ReadIndexReply::Index(_) | ReadIndexReply::Keys(_) => Ok(reply),
         ReadIndexReply::Timeout => Err(Error::unavailable(format!(
             "node {leader} can't return a read index yet, because it is waiting for a concurrent write or \
              for a majority: retry"
@@ -419,49 +468,61 @@ pub async fn answer(
     } = request;
     let [.., slowest] = &TIERS;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(slowest.timeout);
-    // All reads of the message arrived before it was sent, so they can share a timestamp.
-    let shared_timestamp = OnceCell::new();
+    let shared = SharedByQueries::default();
 
     let mut replies = Vec::with_capacity(queries.len());
     for query in queries {
-        let granted = answer_query(&replicas, query, from, &shared_timestamp, deadline);
+        let granted = answer_query(&replicas, query, from, &shared, deadline);
         replies.push(reply_of(granted, deadline));
     }
     Ok(join_all(replies).await)
 }
 
-/// Answers one query of the node `from`. The first query of a message that asks for a new timestamp allocates it, and
-/// leaves it in `shared_timestamp` for the others.
+/// What the queries of one message share.
+#[derive(Default)]
+struct SharedByQueries {
+    /// The first query that asks for a new timestamp allocates it. All reads of the message arrived before that.
+    timestamp: OnceCell<Result<LeaderReply<Allocation>>>,
+    records: RecordBudget,
+}
+
+/// Answers one query of the node `from`.
 async fn answer_query(
     replicas: &LocalReplicas,
     query: ReadIndexQuery,
     from: NodeId,
-    shared_timestamp: &OnceCell<Result<LeaderReply<Allocation>>>,
+    shared: &SharedByQueries,
     deadline: Instant,
-) -> Result<GrantedIndex> {
+) -> Result<ReadIndexReply> {
     let ReadIndexQuery { shard, requirement } = query;
     let replica = replicas
         .of(shard)
         .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+    if let Some(need @ ReadRequirement::Keys(query)) = &requirement {
+        replica.note_follower_read(need);
+        let index = replica.confirm_for(from, need, deadline).await?;
+        let reply = replica.reply_with_keys(from, query, index, replicas, &shared.records);
+        return Ok(ReadIndexReply::Keys(reply.await));
+    }
     if let Some(requirement) = requirement {
-        return Ok(GrantedIndex {
+        return Ok(ReadIndexReply::Index(GrantedIndex {
             index: replica.read_index(from, &requirement, deadline).await?,
             timestamp: None,
-        });
+        }));
     }
 
     // A query without a requirement asks for a new timestamp. Its index must include all writes up to that timestamp.
     let allocate_once = || Box::pin(allocate(&replica, from, deadline));
-    let timestamp = shared_timestamp.get_or_init(allocate_once).await.clone()?;
+    let timestamp = shared.timestamp.get_or_init(allocate_once).await.clone()?;
     let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
     if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
         requirement = ReadRequirement::Latest(Vec::new());
     }
     let index = replica.read_index(from, &requirement, deadline).await?;
-    Ok(GrantedIndex {
+    Ok(ReadIndexReply::Index(GrantedIndex {
         index,
         timestamp: Some(timestamp),
-    })
+    }))
 }
 
 /// Allocates a timestamp for the node `from`, if this node runs the oracle.
@@ -479,11 +540,11 @@ async fn allocate(
 
 /// Converts the result of a query. After `deadline`, any error counts as a timeout.
 async fn reply_of(
-    read_index: impl Future<Output = Result<GrantedIndex>>,
+    read_index: impl Future<Output = Result<ReadIndexReply>>,
     deadline: Instant,
 ) -> ReadIndexReply {
     match read_index.await {
-        Ok(index) => ReadIndexReply::Index(index),
+        Ok(reply) => reply,
         Err(error) if Instant::now() < deadline => ReadIndexReply::Failed {
             reason: error.message,
         },

@@ -22,6 +22,7 @@
 //! ```
 
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,10 +53,7 @@ impl Replica {
     /// `Unavailable` if the replica can't serve the read before the deadline. Another replica may be able to
     /// serve it.
     pub async fn ready(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        self.recent_reads.record(|| match &need {
-            ReadRequirement::Latest(keys) => keys.first(),
-            ReadRequirement::Snapshot(_) => None,
-        });
+        self.recent_reads.record(|| need.keys().first());
         let began = Instant::now();
         let _timer = WaitTimer::start(WaitCause::ReadBarrier);
         self.group.mark_used();
@@ -178,6 +176,16 @@ impl Replica {
         need: &ReadRequirement,
         deadline: Instant,
     ) -> Result<LeaderReply<u64>> {
+        self.note_follower_read(need);
+        let reply = self.read_index_in_background(from, need, deadline).await?;
+
+        // The call above has raised the needed index for this read. More reads are likely to follow, so also keep the
+        // changes in the entries after `index` from being delayed.
+        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(from, *index)))
+    }
+
+    /// Counts the read for which a follower asks.
+    pub(crate) fn note_follower_read(&self, need: &ReadRequirement) {
         match need {
             ReadRequirement::Latest(keys) => {
                 for key in keys {
@@ -186,13 +194,12 @@ impl Replica {
             }
             // Remember that `at` was issued. If the reading transaction commits here, the oracle needn't confirm that.
             ReadRequirement::Snapshot(at) => self.context.timestamps.note_issued(*at),
+            ReadRequirement::Keys(query) => {
+                self.recent_reads.record(|| query.keys.first());
+                self.context.timestamps.note_issued(query.at);
+            }
         }
         self.group.mark_used();
-        let reply = self.read_index_in_background(from, need, deadline).await?;
-
-        // The call above has raised the needed index for this read. More reads are likely to follow, so also keep the
-        // changes in the entries after `index` from being delayed.
-        Ok(reply.inspect(|index| self.group.replica().needed_index.note_reader(from, *index)))
     }
 
     /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.
@@ -234,6 +241,19 @@ impl Replica {
         need: &ReadRequirement,
         deadline: Instant,
     ) -> Result<LeaderReply<u64>> {
+        let reply = self.confirm_for(from, need, deadline).await?;
+
+        // The follower will wait until it has applied `index`, so send the entries up to it without delay.
+        Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
+    }
+
+    /// Waits for the batches that a follower's read needs, confirms the leadership, and returns the read index.
+    pub(crate) async fn confirm_for(
+        &self,
+        from: NodeId,
+        need: &ReadRequirement,
+        deadline: Instant,
+    ) -> Result<LeaderReply<u64>> {
         let token = self.leader_token()?;
         // The follower may not know of the dispute yet.
         self.group.replica().check_undisputed()?;
@@ -244,14 +264,10 @@ impl Replica {
         // message with those of other shards, and would delay them.
         let deadline = deadline + MAJORITY_TIMEOUT;
         let read_index = self.group.read_index(token, Some(from));
-        let reply = match tokio::time::timeout_at(deadline, read_index).await {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(error)) => return Err(self.with_hint(error)),
-            Err(_) => return Err(self.not_ready("has not heard from a majority in time")),
-        };
-
-        // The follower will wait until it has applied `index`, so send the entries up to it without delay.
-        Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
+        match tokio::time::timeout_at(deadline, read_index).await {
+            Ok(reply) => reply.map_err(|error| self.with_hint(error)),
+            Err(_) => Err(self.not_ready("has not heard from a majority in time")),
+        }
     }
 
     /// Returns the concurrent batches of writes that a read must see.
@@ -259,6 +275,7 @@ impl Replica {
         match need {
             ReadRequirement::Latest(keys) => self.barrier().before_latest(keys),
             ReadRequirement::Snapshot(at) => self.barrier().before_snapshot(*at),
+            ReadRequirement::Keys(query) => self.barrier().before_keys_at(&query.keys, query.at),
         }
     }
 
@@ -272,6 +289,12 @@ impl Replica {
     pub fn closed_ts(&self) -> Timestamp {
         let applied = self.group.replica().progress();
         self.closed_timestamp_tracker.lock().closed(applied)
+    }
+
+    /// Returns whether this replica has applied all commands that were acknowledged before `ts` was issued. Unless `ts` is
+    /// also closed, it may lack commands with lower timestamps that are still in flight.
+    pub fn is_current_as_of(&self, ts: Timestamp) -> bool {
+        ts.0 <= self.confirmed_ts.load(Ordering::Acquire) || ts <= self.closed_ts()
     }
 
     /// Returns an upper bound for the age of the data at the timestamp `at`, in milliseconds, or `None` if

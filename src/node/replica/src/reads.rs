@@ -252,13 +252,13 @@ fn view_for_page<'r>(
     Ok((state.counts, view))
 }
 
-fn value_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+pub(crate) fn value_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
     records.into_iter().map(|record| record.value.len()).sum()
 }
 
 /// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks
 /// instead.
-fn read_keys(
+pub(crate) fn read_keys(
     replica: &Arc<ReplicaData>,
     tier: ReadTier,
     keys: &[Bytes],

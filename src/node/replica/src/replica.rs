@@ -18,6 +18,7 @@
 //! the replica *reports* it, and the coordinator then releases it at once.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -38,7 +39,7 @@ use crate::sequencer::{
 };
 use crate::timestamps::TimestampBatcher;
 use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_multiraft::{Group, LeaderToken, ReadIndex};
+use kvorum_multiraft::{CarriedVotes, Group, LeaderToken, ReadIndex};
 use kvorum_platform::ByteSemaphore;
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
@@ -57,6 +58,8 @@ pub struct Replica {
     pub waits: Mutex<WaitForGraph>,
     pub context: ReplicaContext,
     pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
+    /// The newest timestamp after whose allocation this replica has confirmed its leadership for a read.
+    pub(crate) confirmed_ts: AtomicU64,
     /// The numbers of keys that earlier counts have found in parts of the shard.
     pub(crate) counted_spans: Arc<Mutex<shard::CountedSpans>>,
     /// The reads of this replica. On the leader, this includes the reads for which followers request a read
@@ -105,6 +108,7 @@ impl Replica {
             running_commands: RunningCommands::default(),
             waits: Mutex::default(),
             closed_timestamp_tracker: Mutex::default(),
+            confirmed_ts: AtomicU64::default(),
             counted_spans: Arc::default(),
             recent_reads: KeySampler::default(),
             recent_writes: KeySampler::default(),
@@ -366,9 +370,19 @@ impl Replica {
     /// `Moved` if another node leads the shard; `Unavailable` if the leadership can't be confirmed before the
     /// deadline, or has changed.
     pub async fn confirm_leadership(&self, batches: BarrierWait, deadline: Instant) -> Result<()> {
+        self.confirm_leadership_with(batches, None, deadline).await
+    }
+
+    /// Like [`confirm_leadership`](Self::confirm_leadership), but first counts on votes that arrive anyway.
+    pub(crate) async fn confirm_leadership_with(
+        &self,
+        batches: BarrierWait,
+        carried: Option<&CarriedVotes>,
+        deadline: Instant,
+    ) -> Result<()> {
         let token = self.leader_token()?;
         batches.wait(deadline).await?;
-        match tokio::time::timeout_at(deadline, self.group.ensure_leader()).await {
+        match tokio::time::timeout_at(deadline, self.group.ensure_leader_with(carried)).await {
             Ok(Ok(confirmed)) => self.check_same_term(token, &confirmed),
             Ok(Err(error)) => Err(self.with_hint(error)),
             Err(_) => Err(Error::unavailable(

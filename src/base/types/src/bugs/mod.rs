@@ -141,6 +141,12 @@ bug_groups! {
         StagedValueOnlyFromStore,
         /// A leader that returns a new timestamp with its read index doesn't wait for batches below it (rule R1).
         IndexIgnoresOwnTimestamp,
+        /// A read of keys in several shards doesn't wait for the batches that write these keys (rule R1).
+        KeyReadIgnoresBatches,
+        /// A leader counts a vote that another reply has carried, without comparing it with its own term (rule R13).
+        CarriedVoteNotCompared,
+        /// A read of keys in several shards takes a timestamp from its own node, and doesn't confirm the oracle (rule R13).
+        ReadTimestampNotConfirmed,
         /// A further locking read keeps the transaction's timestamp, although its key has changed since then (rule R17).
         FurtherLockKeepsTimestamp,
         /// New transactions lock a key although an earlier command waits for it (rule R9).

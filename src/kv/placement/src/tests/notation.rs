@@ -55,7 +55,7 @@ fn state(name: &str) -> OperatorState {
 /// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets `bytes`,
 /// `old=600` sets `old_bytes`, `stalled` sets `is_stalled`,
 /// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `writes=9` sets `writes_per_s`,
-/// `rate=9` sets `requests_per_s`, `into=1`
+/// `rate=9` sets `requests_per_s`, `crossing=9` sets `crossing_per_s`, `indivisible` sets `is_indivisible`, `into=1`
 /// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists. `3>4` sets `last_move`, and
 /// `refused=4` sets `failed`.
 fn shard(id: u64, text: &str) -> PlacementShard {
@@ -88,6 +88,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
                 }
                 "crowded" => shard.crowded.push(NodeId(value)),
                 "diverged" => shard.diverged.push(NodeId(value)),
+                "crossing" => shard.crossing_per_s = value,
                 "busy" => shard.busy_percent = value,
                 "reads" => shard.reads_per_s = value,
                 "writes" => shard.writes_per_s = value,
@@ -100,6 +101,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
         }
         match (word, word.strip_prefix('+'), word.strip_suffix('*')) {
             ("stalled", ..) => shard.is_stalled = true,
+            ("indivisible", ..) => shard.is_indivisible = true,
             ("joint", ..) => shard.is_joint = true,
             ("changing", ..) => shard.is_changing = true,
             ("splitting", ..) => {

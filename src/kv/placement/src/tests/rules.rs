@@ -662,6 +662,23 @@ fn shards_are_merged_under_load_when_nothing_else_changes() {
 }
 
 #[test]
+fn a_split_is_undone_if_many_transactions_use_both_parts() {
+    let merge = "2: merge the shard into shard 1: 25 % of the requests are transactions that use both shards";
+    for load in ["busy=50", "indivisible"] {
+        let left = format!("1* 2 3 mib=3000 rate=5000 writes=5000 {load}");
+        let right = |more| format!("3 2* 1 mib=3000 rate=5000 writes=5000 {load} into=1 {more}");
+        check("1, 2, 3", &[&left, &right("crossing=2000")], &[merge]);
+        check("1, 2, 3", &[&left, &right("crossing=1000")], &[]);
+        // The boundary helps the reads more than it harms the transactions.
+        check(
+            "1, 2, 3",
+            &[&left, &right("crossing=2000 reads=40000")],
+            &[],
+        );
+    }
+}
+
+#[test]
 fn a_tiny_shard_moves_to_its_neighbour() {
     let reason = "a merge with shard 2 needs the replicas of both on the same nodes";
     let shards = ["1 2* 3 rate=0", "2 3* 4 mib=100 rate=0 into=1"];

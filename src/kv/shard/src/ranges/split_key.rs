@@ -11,8 +11,7 @@
 //! last resort is `Grouping::Minimal`, in which each key is its own group, except for keys that must never be separated.
 //!
 //! Like CockroachDB's [load-based splitting], a split for load counts the sampled requests on each side of a key, and
-//! those that cross it. CockroachDB has separate limits for imbalance and for crossing requests. Here, a single limit
-//! applies to the work that remains for the busier shard.
+//! those that cross it. One limit applies to the crossing requests, and one to the work that remains for the busier shard.
 //!
 //! [load-based splitting]: https://www.cockroachlabs.com/docs/stable/load-based-splitting
 
@@ -23,7 +22,7 @@ use super::parts::{SizeEstimator, key_at_offset};
 use kvorum_rows::engine::{Family, View};
 use kvorum_rows::mvcc::VersionSummary;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Direction, KeyRange, Operation, Result, key_after, tuple};
+use kvorum_types::{Direction, KeyRange, Operation, Result, TxnCommand, key_after, tuple};
 
 /// The groupings to try, from the largest groups to the smallest.
 const GROUPINGS: [Grouping; 4] = [
@@ -40,6 +39,10 @@ const MAX_DEVIATION_PERCENT: u64 = 60;
 const MAX_WORK_PERCENT: usize = 80;
 /// A request that crosses the split key becomes two steps in each shard: a prepare, and the release of its locks.
 const CROSSING_WORK: usize = 2;
+
+/// A split for load may divide at most this percentage of the requests. Each of them then costs about four times as much,
+/// and most of this work falls on all replicas, not only on the two leaders.
+pub const MAX_CROSSING_PERCENT: u64 = 5;
 
 /// Which keys a split keeps together.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -187,12 +190,13 @@ pub fn request_span(operation: &Operation) -> Option<KeyRange> {
     if part.is_none() && matches!(operation, Operation::Txn(_)) {
         keys.truncate(1);
     }
-    let (first, last) = keys.into_iter().minmax().into_option()?;
+    let (mut first, last) = keys.into_iter().minmax().into_option()?;
 
-    // Extend the end to include the ranges of a transaction. `None` is unbounded.
+    // Include the ranges of a transaction. `None` is unbounded.
     let mut end = Some(key_after(last));
     if let Some(part) = part {
         for range in part.all_ranges() {
+            first = first.min(&range.start);
             end = match (end, &range.end) {
                 (Some(end), Some(range_end)) => Some(end.max(range_end.clone())),
                 _ => None,
@@ -205,8 +209,28 @@ pub fn request_span(operation: &Operation) -> Option<KeyRange> {
     ))
 }
 
+/// Returns the first key after its own part that a step of two-phase commit names. It is in a later shard. The result shares
+/// no memory with the operation.
+pub fn next_key_of_txn(operation: &Operation) -> Option<Bytes> {
+    let (part, others): (_, Vec<&Bytes>) = match operation {
+        Operation::Txn(TxnCommand::Prepare {
+            primary,
+            part,
+            listed,
+        }) => (part, listed.iter().flatten().chain([primary]).collect()),
+        Operation::Txn(TxnCommand::CommitPrimary { part, prepared, .. }) => {
+            let starts = prepared.spans.iter().map(|span| &span.start);
+            (part, starts.collect())
+        }
+        _ => return None,
+    };
+    let end = part.span()?.end?;
+    let next = others.into_iter().filter(|key| **key >= end).min()?;
+    Some(Bytes::copy_from_slice(next))
+}
+
 /// Returns a key that divides the work of the sampled requests in `range`. Returns `None` if no split would help, because
-/// most requests use the same key, or would need two-phase commit.
+/// most requests use the same key, or too many would need two-phase commit.
 ///
 /// Never divides an index version, because an index in a single shard is updated without locks.
 pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes> {
@@ -230,14 +254,15 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         let left = ends.partition_point(|end| end <= at);
         let right = starts.len() - starts.partition_point(|start| start < at);
         let crossing = starts.len() - left - right;
-        left.max(right) + CROSSING_WORK * crossing
+        let divides_few = crossing * 100 <= starts.len() * MAX_CROSSING_PERCENT as usize;
+        divides_few.then(|| left.max(right) + CROSSING_WORK * crossing)
     };
     for grouping in GROUPINGS {
         let best = starts
             .iter()
             .filter_map(|key| group_start(key, grouping))
             .filter(|at| *at > range.start && !keyspace::is_inside_index(at))
-            .map(|at| (remaining_work(&at), at))
+            .filter_map(|at| Some((remaining_work(&at)?, at)))
             .min();
         if let Some((work, at)) = best
             && work * 100 <= starts.len() * MAX_WORK_PERCENT

@@ -178,6 +178,13 @@ fn a_split_for_load_avoids_keys_that_transactions_cross() {
         Some(user(5))
     );
     assert_eq!(split(&[(1, 5), (2, 6), (3, 7), (4, 8)]), None);
+
+    // The split would halve the work of the leader, but the whole cluster would have much more.
+    let with_crossing = |count| {
+        let local = (count..100).map(|n| (n % 2 * 9, n % 2 * 9));
+        split(&Vec::from_iter(local.chain(vec![(0, 9); count])))
+    };
+    assert_eq!([5, 6].map(with_crossing), [Some(user(9)), None]);
 }
 
 #[test]
@@ -196,6 +203,10 @@ fn the_span_of_a_transaction_includes_its_reads_and_ranges() {
     assert_eq!(
         span(Vec::new()),
         Some(KeyRange::new(user(2), Some(key_after(&user(5)))))
+    );
+    assert_eq!(
+        span(vec![KeyRange::new(user(0), Some(user(1)))]),
+        Some(KeyRange::new(user(0), Some(key_after(&user(5)))))
     );
     for end in [Some(user(9)), None] {
         assert_eq!(

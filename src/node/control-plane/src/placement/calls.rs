@@ -72,6 +72,8 @@ pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(Call
 pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Diverged);
 /// Tells a node that the replicas of a shard differ, and that no majority has the same data.
 pub const DISPUTED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Disputed);
+/// Asks the leader of a shard for the percentage of its writes whose transactions continue in the next shard, with this range.
+pub const CROSSING: PeerCall<(ShardId, KeyRange), u64> = PeerCall::new(CallKind::Crossing);
 /// Tells a node to store a new cluster version.
 pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallKind::StoreVersion);
 /// Like [`GET_PLACEMENT`], but returns the driver's last cluster report instead of making a new one.
@@ -102,6 +104,7 @@ kvorum_replica::peer_calls!(
     CHECKSUM,
     DIVERGED,
     DISPUTED,
+    CROSSING,
     STORE_VERSION,
     LAST_REPORT,
     RETIRE,

@@ -20,11 +20,14 @@ use super::moves::TRANSFER_TIMEOUT;
 use super::{merge, moves, split};
 use kvorum_member::member::{Member, upgrade};
 use kvorum_multiraft::Group;
-use kvorum_placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
+use kvorum_placement::{
+    FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction, crossing_percent,
+};
 use kvorum_platform::reached;
 use kvorum_platform::task;
 use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
+use kvorum_shard::MAX_CROSSING_PERCENT;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// If the load of a shard could not be divided, the next attempt is made after this time.
@@ -255,8 +258,14 @@ impl ReplicaChanges {
             return Ok(());
         };
 
-        let Some(key) = requests.middle(&replica.group().state().descriptor.range) else {
-            tracing::warn!(shard = %replica.group().id(), "most requests use the same key, append keys, or would cross any split key, so a split would not help");
+        // A key that divides the reads can also divide transactions.
+        let divides_few_writes = |key: &Bytes| {
+            let divided = load.writes_per_s * replica.recent_writes.percent_divided_by(key) / 100;
+            crossing_percent(divided, load.writes_per_s, load.reads_per_s) <= MAX_CROSSING_PERCENT
+        };
+        let middle = requests.middle(&replica.group().state().descriptor.range);
+        let Some(key) = middle.filter(divides_few_writes) else {
+            tracing::warn!(shard = %replica.group().id(), "most requests use the same key or append keys, or too many would cross any split key, so a split would not help");
             self.hot.lock().insert(replica.group().id(), Instant::now());
             return Ok(());
         };

@@ -177,10 +177,7 @@ fn merge_targets(
         // The boundary between the shards must not be recent, and must not have been chosen by an operator.
         let is_boundary_free =
             left_report.shard.end_age_ms >= MERGE_AFTER_MS && !right_report.shard.is_start_fixed;
-        // A load is indivisible if it is high, but no split would divide it. Such a shard must not get even more load.
-        let has_hot_key =
-            left_report.shard.load.is_indivisible || right_report.shard.load.is_indivisible;
-        if are_adjacent && is_boundary_free && !has_hot_key {
+        if are_adjacent && is_boundary_free {
             targets.insert(right.id, left.id);
         }
     }
@@ -221,6 +218,7 @@ fn reported_shard(
         reads_per_s: shard.load.reads_per_s,
         writes_per_s: shard.load.writes_per_s,
         requests_per_s: shard.load.requests_per_s,
+        is_indivisible: shard.load.is_indivisible,
         diverged,
         crowded,
         // Unless an operator has chosen the start of the shard, an automatic split has created it.

@@ -5,6 +5,7 @@
 //! ```text
 //! collection    ask all nodes for their state, which gives a `ClusterReport`
 //! version       raise the cluster version if all nodes support a newer one
+//! crossing      ask busy neighbours how many transactions use both
 //! plan          ask `kvorum_placement` for decisions
 //! corrections   tell the nodes that lack a replica, or have one too many
 //! commands      send the decisions to the leaders of the shards, and record them
@@ -26,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_report::ClusterReport;
 use super::record::PlacementRecord;
-use super::version;
+use super::{crossing, version};
 use collection::{CachedReport, LastContacts};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_member::member::Member;
@@ -163,6 +164,7 @@ impl DriverRound<'_> {
         let _planning = self.driver.planning.lock().await;
         let mut cluster_report = self.collect_report(&record).await?;
         self.raise_version(&record, &mut cluster_report).await;
+        crossing::measure(member, &mut cluster_report).await;
 
         // Decide what to change, and send the commands.
         let decisions = placement::plan(&cluster_report.view, &record.policy);

@@ -21,6 +21,7 @@ mod changes;
 mod cleanup;
 mod cluster_report;
 pub mod comparison;
+mod crossing;
 mod disputes;
 mod driver;
 mod leaderless;
@@ -155,6 +156,7 @@ impl Placement {
         handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
         handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
         handlers.add(calls::DISPUTED, &self.member, disputes::answer_disputed);
+        handlers.add(calls::CROSSING, &self.member, crossing::answer);
         handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
         handlers.add(
             calls::GET_PLACEMENT,

@@ -181,9 +181,15 @@ impl ReplicaReader<'_> {
     ) -> Result<ReadResponse<Vec<Option<Record>>>> {
         let get = |at, resolved| self.replica.get_at(keys, at, resolved);
         let overlaps = |range: &KeyRange| keys.iter().any(|key| range.contains(key));
-        let mut response = self.read_as_planned(plan, overlaps, get).await?;
+        let response = self.read_as_planned(plan, overlaps, get).await?;
+        self.without_expired(response).await
+    }
 
-        // Expired records count as absent.
+    /// Makes expired records count as absent.
+    async fn without_expired(
+        &self,
+        mut response: ReadResponse<Vec<Option<Record>>>,
+    ) -> Result<ReadResponse<Vec<Option<Record>>>> {
         let mut last_expiry = None;
         for record in &mut response.value {
             if let Some(expired) = record.take_if(|record| record.expiry.has_passed(response.at)) {

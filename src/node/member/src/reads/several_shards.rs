@@ -1,31 +1,19 @@
-//! Reads the newest values of keys in several shards, from the replicas of one node.
+//! Reads the newest values of keys in several shards, through the replicas of one node.
 //!
 //! The node gets one timestamp, and then asks all leaders at the same time. A client would need two more round trips.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use futures::stream::{FuturesOrdered, StreamExt};
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{ReadPlan, ReadResponse, ReplicaReader, value_bytes};
 use crate::txn_driver::TxnRouter;
 use kvorum_replica::local_replicas::LocalReplicas;
-use kvorum_replica::reads::ReadSource;
-use kvorum_replica::replica::{Replica, read_timestamp};
-use kvorum_types::{Record, Result, Timestamp, limits};
+use kvorum_replica::replica::Replica;
+use kvorum_replica::shard_reads::{self, ReadableKeys, ReadableShards, ShardKeys};
+use kvorum_types::{Record, Result, limits};
 
 /// The maximum number of replicas that one request reads.
 const MAX_SHARDS: usize = 16;
-/// After the first replica is readable, the others get as long again, and at least this long. The client can read a
-/// slower shard on another node.
-const MIN_EXTRA_WAIT: Duration = Duration::from_millis(50);
-
-/// Consecutive keys of a request that are in the same shard.
-pub struct ShardKeys<'k> {
-    pub replica: Arc<Replica>,
-    pub keys: &'k [Bytes],
-}
 
 /// Divides the first keys by shard. Stops before a key of which this node has no replica.
 pub fn divide<'k>(replicas: &LocalReplicas, mut keys: &'k [Bytes]) -> Vec<ShardKeys<'k>> {
@@ -64,11 +52,13 @@ pub async fn get_latest(
     router: &TxnRouter,
     deadline: Instant,
 ) -> Result<Vec<ReadResponse<Vec<Option<Record>>>>> {
-    let Some(first) = shards.first() else {
+    if shards.is_empty() {
         return Ok(Vec::new());
-    };
-    let at = read_timestamp(&first.replica.context.timestamps, Timestamp::ZERO).await?;
-    let readiness = wait_readable(shards, at, deadline).await;
+    }
+    let ReadableShards {
+        at,
+        shards: readiness,
+    } = shard_reads::wait_readable_now(shards, deadline).await?;
 
     let mut responses = Vec::new();
     let mut size_bytes = 0;
@@ -80,8 +70,12 @@ pub async fn get_latest(
             includes_offline: false,
         };
         let read = async {
-            let plan = ReadPlan::linearizable(at, ready?);
-            reader.get_as_planned(plan, keys).await
+            let ReadableKeys { source, records } = ready?;
+            let plan = ReadPlan::linearizable(at, source);
+            match records {
+                Some(records) => reader.without_expired(plan.response(records, source)).await,
+                None => reader.get_as_planned(plan, keys).await,
+            }
         };
         let response = match read.await {
             Ok(response) => response,
@@ -98,28 +92,4 @@ pub async fn get_latest(
         }
     }
     Ok(responses)
-}
-
-/// Waits for all replicas at the same time. The result ends before a replica that is much slower than the first one.
-async fn wait_readable(
-    shards: &[ShardKeys<'_>],
-    at: Timestamp,
-    deadline: Instant,
-) -> Vec<Result<ReadSource>> {
-    let started_at = Instant::now();
-    let mut waits = FuturesOrdered::new();
-    for shard in shards {
-        waits.push_back(shard.replica.wait_readable_at(at, false, deadline));
-    }
-
-    // The first replica may take until the deadline. Its time determines the limit for the others.
-    let Some(first) = waits.next().await else {
-        return Vec::new();
-    };
-    let mut readiness = vec![first];
-    let until = Instant::now() + started_at.elapsed().max(MIN_EXTRA_WAIT);
-    while let Ok(Some(ready)) = timeout_at(until, waits.next()).await {
-        readiness.push(ready);
-    }
-    readiness
 }

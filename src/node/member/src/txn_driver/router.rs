@@ -141,8 +141,7 @@ impl TxnRouter {
     pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
         let replica = self.local_replica(key)?;
         let group = replica.group();
-        // A replica has all changes up to its *closed timestamp*.
-        let state = if ts <= replica.closed_ts() {
+        let state = if replica.is_current_as_of(ts) {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
             // The leader of the system shard runs the oracle, which issues timestamps up to its *ceiling*. Later leaders

@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
@@ -43,6 +43,7 @@ use kvorum_platform::FutureSet;
 use kvorum_shard::ShardState;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
+use vote_queries::{CarriedVotes, VoteReply};
 
 /// The longest time a read waits for committed entries to be applied.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,11 +128,16 @@ impl Group {
     /// `Moved` with a leader hint if another node leads. `Unavailable` if the leadership can't be confirmed in time, or
     /// the replica is not running.
     pub async fn ensure_leader(&self) -> Result<ReadIndex> {
+        self.ensure_leader_with(None).await
+    }
+
+    /// Like [`ensure_leader`](Self::ensure_leader), with the same errors. Sends no query if `carried` completes the
+    /// majority in time.
+    pub async fn ensure_leader_with(&self, carried: Option<&CarriedVotes>) -> Result<ReadIndex> {
         self.mark_used();
-        let token = self.leader_view()?.token;
-        // There is no witness, so the reply is already confirmed.
-        let reply = self.read_index(token, None).await?;
-        let index = reply.accept(None)?;
+        let view = self.leader_view()?;
+        let token = view.token;
+        let index = self.confirm(view, None, carried).await?;
 
         if self.applied_index() < index {
             self.wait_applied(index, READ_TIMEOUT).await?;
@@ -161,29 +167,9 @@ impl Group {
         token: LeaderToken,
         witness: Option<NodeId>,
     ) -> Result<LeaderReply<u64>> {
-        self.mark_used_in_background();
-        let view = self.leader_view()?;
-        if view.token != token {
-            return Err(Error::unavailable(format!(
-                "the leader of shard {} has changed: retry",
-                self.id()
-            )));
-        }
-
-        // The core publishes its commit index with a short delay, so the latest acknowledged writes may be missing.
-        let index = view.committed_index.max(self.applied_index());
-        if self.has_bug_that_skips_majority() {
-            return Ok(LeaderReply::confirmed(index));
-        }
-
-        // The witness counts without being asked, because it checks its own vote in `accept`.
-        let mut supporters = vec![self.node()];
-        supporters.extend(witness);
-        if !is_majority(&view.voter_sets, &supporters) {
-            Box::pin(self.ask_voters(&view, supporters)).await?;
-        }
-
-        let unconfirmed = if witness.is_some() {
+        let view = self.view_of_term(token)?;
+        let index = self.confirm(view, witness, None).await?;
+        let unconfirmed = if witness.is_some() && !self.has_bug_that_skips_majority() {
             Some(token.0)
         } else {
             None
@@ -192,6 +178,51 @@ impl Group {
             value: index,
             unconfirmed,
         })
+    }
+
+    /// Confirms the leadership `token`, without waiting for any entry. Keeps the group awake only briefly.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`ensure_leader`](Self::ensure_leader).
+    pub async fn confirm_term(
+        &self,
+        token: LeaderToken,
+        carried: Option<&CarriedVotes>,
+    ) -> Result<()> {
+        let view = self.view_of_term(token)?;
+        self.confirm(view, None, carried).await.map(drop)
+    }
+
+    fn view_of_term(&self, token: LeaderToken) -> Result<LeaderView> {
+        self.mark_used_in_background();
+        let view = self.leader_view()?;
+        if view.token != token {
+            return Err(Error::unavailable(format!(
+                "the leader of shard {} has changed: retry",
+                self.id()
+            )));
+        }
+        Ok(view)
+    }
+
+    /// Waits until a majority supports the leadership in `view`, and returns the read index.
+    async fn confirm(
+        &self,
+        view: LeaderView,
+        witness: Option<NodeId>,
+        carried: Option<&CarriedVotes>,
+    ) -> Result<u64> {
+        // The core publishes its commit index with a short delay, so the latest acknowledged writes may be missing.
+        let index = view.committed_index.max(self.applied_index());
+
+        // The witness counts without being asked, because it checks its own vote in `accept`.
+        let mut supporters = vec![self.node()];
+        supporters.extend(witness);
+        if !is_majority(&view.voter_sets, &supporters) && !self.has_bug_that_skips_majority() {
+            Box::pin(self.ask_voters(&view, supporters, carried)).await?;
+        }
+        Ok(index)
     }
 
     /// Returns the state of a replica that has not heard of a leader after itself. It includes all commands that this or
@@ -208,20 +239,37 @@ impl Group {
 
     /// Asks the other voters for their votes, until they form a majority with `supporters`. Begins with as few as
     /// possible, and asks the others after [`HEDGE_DELAY`].
-    async fn ask_voters(&self, view: &LeaderView, mut supporters: Vec<NodeId>) -> Result<()> {
+    async fn ask_voters(
+        &self,
+        view: &LeaderView,
+        mut supporters: Vec<NodeId>,
+        carried: Option<&CarriedVotes>,
+    ) -> Result<()> {
         let mut voters: Vec<NodeId> = Vec::new();
         for voter_set in &view.voter_sets {
             voters.extend(voter_set);
         }
         self.env.vote_queries.sort_by_preference(&mut voters);
 
-        let ask =
-            |voter| vote_queries::ask(&self.env, voter, self.id()).map(move |vote| (voter, vote));
+        let shard = self.id();
+        let vote_in =
+            async move |voter, reply: VoteReply| (voter, reply.wait().await.get(&shard).copied());
+        let ask = |voter| vote_in(voter, vote_queries::ask(&self.env, voter, shard));
 
-        // A voter is spare if those before it can already form a majority.
         let mut counted = supporters.clone();
         let mut replies = FutureSet::default();
         let mut spare_voters = Vec::new();
+
+        // The call that carries a vote may fail although its node would answer a query, so that node is also spare.
+        if let Some(carried) = carried
+            && voters.contains(&carried.node)
+        {
+            replies.push(vote_in(carried.node, carried.reply.clone()));
+            counted.push(carried.node);
+            spare_voters.push(carried.node);
+        }
+
+        // A voter is spare if those before it can already form a majority.
         for voter in voters {
             if counted.contains(&voter) {
                 continue;
@@ -242,7 +290,10 @@ impl Group {
                 timeout_at(hedge_at, replies.next()).await.unwrap_or(None)
             };
             match reply {
-                Some((voter, vote)) if vote == Some(view.token.0) => {
+                Some((voter, vote))
+                    if vote == Some(view.token.0)
+                        || (carried.is_some() && bugs::on(Bug::CarriedVoteNotCompared)) =>
+                {
                     supporters.push(voter);
                     self.env.vote_queries.prefer(voter);
                     if is_majority(&view.voter_sets, &supporters) {

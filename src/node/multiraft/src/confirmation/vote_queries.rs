@@ -2,6 +2,8 @@
 //!
 //! Concurrent callers share a message, even for different groups. A caller joins only a message that has not been sent
 //! yet, so each vote is read after the call began.
+//!
+//! A request that calls another node anyway needs no such message: the reply to that call can [carry](CarriedVotes) the votes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +13,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SetOnce};
 
-use crate::LeaderId;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
+use crate::{Group, LeaderId};
 use kvorum_platform::Gathering;
 use kvorum_platform::task::SharedTask;
 use kvorum_types::{NodeId, Result, ShardId, codec};
@@ -23,9 +25,43 @@ use kvorum_types::{NodeId, Result, ShardId, codec};
 const MAX_IN_FLIGHT: usize = 2;
 
 /// The votes of the requested shards. A shard without a running replica is missing.
-type Votes = BTreeMap<ShardId, LeaderId>;
+pub type Votes = BTreeMap<ShardId, LeaderId>;
 
 kvorum_types::messages!(vote_query: (BTreeSet<ShardId>, Votes));
+
+/// The votes of another node that the reply to some other call will contain.
+pub struct CarriedVotes {
+    pub(super) node: NodeId,
+    pub(super) reply: VoteReply,
+}
+
+/// Delivers [`CarriedVotes`]. Dropping it delivers none, so that the leaders ask for them.
+pub struct VoteCarrier(VoteReply);
+
+/// The place where the votes of a node will arrive.
+pub(super) type VoteReply = Arc<SetOnce<Votes>>;
+
+impl CarriedVotes {
+    /// The call to `node` must be sent after the request began, and after its timestamp was issued.
+    pub fn expect_from(node: NodeId) -> (Self, VoteCarrier) {
+        let reply = VoteReply::default();
+        let carrier = VoteCarrier(reply.clone());
+        (Self { node, reply }, carrier)
+    }
+}
+
+impl VoteCarrier {
+    pub fn deliver(self, votes: Votes) {
+        self.0.set(votes).expect("only the carrier sets the votes");
+    }
+}
+
+impl Drop for VoteCarrier {
+    fn drop(&mut self) {
+        // An error means that the votes were delivered.
+        let _ = self.0.set(Votes::new());
+    }
+}
 
 /// The queries to all other nodes.
 #[derive(Default)]
@@ -79,17 +115,11 @@ impl Default for PeerQueries {
 struct Query {
     shards: BTreeSet<ShardId>,
     callers: usize,
-    reply: Arc<SetOnce<Votes>>,
+    reply: VoteReply,
 }
 
-/// Returns the vote of a node in a shard, or `None` if the node has none or doesn't reply in time.
-pub(crate) async fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Option<LeaderId> {
-    let reply = join_next_query(env, node, shard);
-    reply.wait().await.get(&shard).copied()
-}
-
-/// Adds a shard to the next message for a node, and returns the place where the reply will arrive.
-fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<Votes>> {
+/// Adds a shard to the next message for a node. The reply lacks the shard if the node has no vote or doesn't reply in time.
+pub(super) fn ask(env: &Arc<Env>, node: NodeId, shard: ShardId) -> VoteReply {
     let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
     query.callers += 1;
@@ -143,11 +173,12 @@ async fn call(env: &Env, node: NodeId, shards: &BTreeSet<ShardId>) -> Result<Vot
 /// `Corrupt` if the query can't be decoded.
 pub(crate) fn answer(registry: &GroupRegistry, body: &[u8]) -> Result<Bytes> {
     let shards: BTreeSet<ShardId> = codec::decode_message(body, "a query for votes")?;
-    let mut votes = Votes::new();
-    for shard in shards {
-        if let Some(vote) = registry.group(shard).and_then(|group| group.stored_vote()) {
-            votes.insert(shard, vote);
-        }
-    }
-    Ok(codec::encode_message(&votes).into())
+    let groups = shards.into_iter().filter_map(|shard| registry.group(shard));
+    Ok(codec::encode_message(&stored_votes(groups)).into())
+}
+
+/// Returns the votes of replicas on this node, for the leaders on another one.
+pub fn stored_votes(groups: impl IntoIterator<Item = Arc<Group>>) -> Votes {
+    let vote_of = |group: Arc<Group>| Some((group.id(), group.stored_vote()?));
+    groups.into_iter().filter_map(vote_of).collect()
 }

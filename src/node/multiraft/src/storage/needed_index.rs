@@ -6,10 +6,10 @@
 //!
 //! ```text
 //! the entry changes                                 is it needed?
-//! the locks, range or members of the shard          yes
+//! the range or members of the shard                 yes
 //! system keys                                       yes
 //! nothing, because Raft itself has written it       yes
-//! the keys of users                                 only if a follower has recently asked for a read index
+//! locks, or the keys of users                       only if a follower has recently asked for a read index
 //! the rows of sagas, workflows or indexes           no: they have no changelog, and therefore no subscribers
 //! ```
 //!
@@ -63,15 +63,20 @@ impl NeededIndex {
         });
     }
 
-    /// Notes that a follower has asked for the read index, which was `index`. It may read again, so the changes in the
-    /// next `READER_ENTRIES` entries count as needed.
-    pub fn note_reader(&self, follower: NodeId, index: u64) {
+    /// Notes that a client waits until a follower has applied the entry at `index`.
+    pub fn note_client(&self, follower: NodeId, index: u64) {
         self.awaited.send_if_modified(|all| {
             let awaited = all.entry(follower).or_default();
             let is_higher = index > *awaited;
             *awaited = index.max(*awaited);
             is_higher
         });
+    }
+
+    /// Like [`note_client`](Self::note_client), for a follower that will probably read again. So the changes in the next
+    /// `READER_ENTRIES` entries count as needed.
+    pub fn note_reader(&self, follower: NodeId, index: u64) {
+        self.note_client(follower, index);
         self.readers_until
             .fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
     }
@@ -109,11 +114,11 @@ impl NeededIndex {
         // counts the rows of the changelog, so it ignores the keys that have no changelog.
         let has_readers =
             has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
-        let has_changes_for_readers = has_readers && old.changes != new.changes;
+        let has_changes = old.changes != new.changes || old.counts.locks != new.counts.locks;
+        let has_changes_for_readers = has_readers && has_changes;
 
-        let changes_shard = old.counts.locks != new.counts.locks
-            || old.descriptor != new.descriptor
-            || before.membership != after.membership;
+        let changes_shard =
+            old.descriptor != new.descriptor || before.membership != after.membership;
 
         // Each command advances the closed timestamp. If that is unchanged, Raft has written the entries itself, for
         // example as the first entry of a new leader.
