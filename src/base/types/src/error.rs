@@ -78,6 +78,9 @@ pub enum ErrorCause {
     RestoreUnfinished,
     /// A value is not of the requested type, and the message quotes it. The kind is [`ErrorKind::Corrupt`].
     UnexpectedValue,
+    /// A write may have taken effect, but the shard no longer remembers it. It can't take effect later. The kind is
+    /// [`ErrorKind::Undetermined`].
+    OutcomeForgotten,
 }
 
 /// The presumed leader of a shard.

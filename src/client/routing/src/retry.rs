@@ -155,6 +155,10 @@ impl<'a> RetryState<'a> {
         if is_final && (self.is_commit() || error.is_duplicate()) {
             return RetryDecision::Fail(error.clone());
         }
+        // A full disk says nothing about an earlier attempt. The shard can answer for it once the node has freed space.
+        if error.disk_full && matches!(self.mode, SendMode::Write) && self.has_unknown_outcome() {
+            return self.back_off(jitter);
+        }
         if error.disk_full || error.has_cause(ErrorCause::RestoreUnfinished) {
             return RetryDecision::Fail(self.final_error(error.clone()));
         }
@@ -238,13 +242,14 @@ impl<'a> RetryState<'a> {
         let holds_for_all =
             is_idempotent && !error.disk_full && !error.has_cause(ErrorCause::RestoreUnfinished);
         match &self.no_reply {
-            Some(why) if self.has_unknown_outcome() && !holds_for_all => {
-                Error::undetermined(format!(
+            Some(why) if self.has_unknown_outcome() && !holds_for_all => Error {
+                cause: (error.kind == ErrorKind::TooOld).then_some(ErrorCause::OutcomeForgotten),
+                ..Error::undetermined(format!(
                     "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
-                 failed: {}. Read before you write again",
+                     failed: {}. Read before you write again",
                     error.message
                 ))
-            }
+            },
             _ => error,
         }
     }
@@ -382,6 +387,33 @@ mod tests {
             let decision = attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
             assert!(matches!(decision, RetryDecision::After(_)));
         }
+    }
+
+    #[test]
+    fn a_write_without_a_reply_waits_for_a_full_disk_until_its_outcome_is_known_or_forgotten() {
+        let full = || AttemptFailure {
+            error: Error {
+                disk_full: true,
+                ..Error::unavailable("the disk is full")
+            },
+            names_leader: false,
+        };
+        let decision = RetryState::new(SendMode::Write).on_failure(full(), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.disk_full));
+
+        let mut attempts = RetryState::new(SendMode::Write);
+        attempts.on_failure(no_reply(), 0.5);
+        let decision = attempts.on_failure(full(), 0.5);
+        assert!(matches!(decision, RetryDecision::After(_)));
+        assert!(
+            !attempts
+                .deadline_error()
+                .has_cause(ErrorCause::OutcomeForgotten)
+        );
+        let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        assert!(
+            matches!(decision, RetryDecision::Fail(error) if error.has_cause(ErrorCause::OutcomeForgotten))
+        );
     }
 
     #[test]

@@ -8,8 +8,8 @@
 //!
 //! Three parts of the budget are set aside:
 //!
-//! - The *margin* is only for uncommitted entries, because their shard may need this node to commit them. Committed
-//!   entries and snapshots are the *backlog*: no commit waits for them, so they must leave the margin.
+//! - The *margin* is for uncommitted entries, because their shard may need this node to commit them, and for deletions,
+//!   which free the disk. Other entries and snapshots are the *backlog*: they must leave the margin.
 //! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
 //!   data, such as deletions. Even these must leave the floor.
 //! - The *kept* space is for compactions. The entries of this node's own leaders must leave it. Those of other leaders
@@ -119,7 +119,7 @@ impl BudgetState {
             return Ok(());
         };
 
-        // The whole request must fit, and its committed part must also leave the margin.
+        // The whole request must fit, and its backlog must also leave the margin.
         let mut needed_bytes = size_bytes;
         if backlog_bytes > 0 {
             needed_bytes = needed_bytes.max(backlog_bytes + self.margin_bytes);
@@ -144,21 +144,25 @@ impl DiskBudget {
         if size_bytes < SMALL_APPEND_BYTES {
             return Ok(());
         }
-        let backlog_bytes: u64 = entries
+        let committed = entries
             .iter()
-            .filter(|entry| entry.log_id.index <= leader_commit)
-            .map(counted_bytes)
-            .sum();
+            .filter(|entry| entry.log_id.index <= leader_commit);
 
         // Each entry is written twice: to the log, and to the store.
-        let mut state = self.0.lock();
-        let taken = state
-            .check_kept(2 * size_bytes)
-            .and_then(|()| state.take(2 * size_bytes, peak_bytes(backlog_bytes)));
+        let take = |backlog_bytes: u64| {
+            let mut state = self.0.lock();
+            state.check_kept(2 * size_bytes)?;
+            state.take(2 * size_bytes, peak_bytes(backlog_bytes))
+        };
+        // Finding the deletions means decoding the entries, so do it only if the space is short.
+        let taken = take(committed.clone().map(counted_bytes).sum()).or_else(|_| {
+            let backlog = committed.filter(|entry| stores_data(entry));
+            take(backlog.map(counted_bytes).sum())
+        });
         let Err(missing_bytes) = taken else {
             return Ok(());
         };
-        state.last_refusal = Some(SpaceRefusal {
+        self.0.lock().last_refusal = Some(SpaceRefusal {
             refused_at: Instant::now(),
             missing_bytes,
         });
@@ -448,6 +452,29 @@ mod tests {
             [state.take(20, 20), state.take(20, 0), state.take(20, 0)],
             [Err(2), Ok(()), Err(10)]
         );
+    }
+
+    #[test]
+    fn a_follower_that_is_behind_may_use_the_margin_for_entries_without_data() {
+        let entry = |payload| LogEntry {
+            log_id: crate::LogId::new(
+                crate::LeaderId {
+                    term: 1,
+                    node_id: kvorum_types::NodeId(1),
+                },
+                1,
+            ),
+            payload,
+        };
+        let budget = DiskBudget::default();
+        budget.set(Some(1 << 20), 1 << 20);
+        let data = crate::Payload(vec![0xff; SMALL_APPEND_BYTES as usize].into());
+        let refused = budget.admit(&[entry(EntryPayload::Normal(data))], 1);
+        refused.expect_err("only the margin is left");
+
+        let blank = entry(EntryPayload::Blank);
+        let count = SMALL_APPEND_BYTES.div_ceil(counted_bytes(&blank));
+        budget.admit(&vec![blank; count as usize], 1).expect("fits");
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Deletion of all keys with a prefix.
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 
 use crate::{Batch, BatchResult, Client, Row, ScanOptions, Written};
 use kvorum_protocol::validate;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
+use kvorum_types::{Error, ErrorCause, ErrorKind, KeyRange, Result, Timestamp, key_after};
 
 /// The maximum number of keys that are read and deleted at a time.
 const PAGE_KEYS: u64 = 1000;
@@ -121,7 +122,7 @@ impl Client {
                 .collect();
             let mut left = keys.as_slice();
             while !left.is_empty() {
-                let batch = self.delete_in_first_shard(left).await?;
+                let batch = self.delete_in_first_shard(left, began).await?;
                 left = &left[batch.sent_keys..];
                 *deleted += batch.existing_keys;
                 last_commit = batch.commit_ts;
@@ -130,8 +131,12 @@ impl Client {
         }
     }
 
-    /// Deletes the keys at the start of `keys` that are in the same shard.
-    async fn delete_in_first_shard(&self, keys: &[Bytes]) -> Result<DeletedBatch> {
+    /// Deletes the keys at the start of `keys` that are in the same shard. All of them were created by the time `began`.
+    async fn delete_in_first_shard(
+        &self,
+        keys: &[Bytes],
+        began: Timestamp,
+    ) -> Result<DeletedBatch> {
         let mut keys = keys;
         loop {
             let count = self.in_one_shard(keys);
@@ -139,6 +144,14 @@ impl Client {
                 Ok(batch) => return Ok(batch),
                 Err(error) => error,
             };
+
+            // A shard with a full disk forgets the outcomes of its writes early.
+            if error.has_cause(ErrorCause::OutcomeForgotten) {
+                match self.find_forgotten(&keys[..count], began).await? {
+                    Some(batch) => return Ok(batch),
+                    None => continue,
+                }
+            }
 
             // A deletion needs space for a copy of each small value, so fewer keys may still fit.
             if error.disk_full && count > 1 {
@@ -153,6 +166,28 @@ impl Client {
                 return Err(error);
             }
         }
+    }
+
+    /// Returns the result of a batch whose outcome is forgotten, or `None` if it had no effect. A batch is atomic, so any key
+    /// that remains shows this.
+    async fn find_forgotten(
+        &self,
+        keys: &[Bytes],
+        began: Timestamp,
+    ) -> Result<Option<DeletedBatch>> {
+        let end = keys.last().map(|last| key_after(last));
+        let options = ScanOptions::within(KeyRange::new(keys[0].clone(), end)).keys_only();
+        let mut rows = self.scan(options);
+        while let Some(row) = rows.try_next().await? {
+            if row.record.create_ts <= began {
+                return Ok(None);
+            }
+        }
+        Ok(Some(DeletedBatch {
+            sent_keys: keys.len(),
+            existing_keys: keys.len() as u64,
+            commit_ts: self.timestamp().await?,
+        }))
     }
 
     /// Returns the number of keys at the start of `keys` that are in the same shard, according to the cached
@@ -316,6 +351,24 @@ mod tests {
             9
         );
         assert_eq!(keys(&client).await, [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_batch_whose_outcome_is_forgotten_is_counted_once() {
+        for first_attempt in [NodeFault::ApplyThenUndetermined, NodeFault::Disconnect] {
+            let cluster = FakeCluster::start().await;
+            let client = cluster.client().await;
+            fill(&client, "b", 2).await;
+            fill(&client, "k", 3).await;
+            let forget = |deleted| {
+                if deleted == 2 {
+                    cluster.inject(2, [first_attempt, NodeFault::Reply(ErrorKind::TooOld)]);
+                }
+            };
+            let deleted = client.delete_range(KeyRange::prefix(""), forget).await;
+            assert_eq!(deleted.expect("deleted").value, 5);
+            assert_eq!(keys(&client).await, [""; 0]);
+        }
     }
 
     #[tokio::test]
