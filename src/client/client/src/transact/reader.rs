@@ -78,21 +78,29 @@ struct Start {
     records: Option<Vec<Option<Record>>>,
 }
 
-/// The sorted keys that one call has locked and read.
-struct LockedKeys<'k> {
-    keys: &'k [Bytes],
-    read: LockedRead,
+/// The records that calls for locks have read, as far as they are valid at one timestamp.
+#[derive(Default)]
+struct LockedSnapshot<'k> {
+    at: Option<Timestamp>,
+    records: BTreeMap<&'k Bytes, Option<Record>>,
 }
 
-impl LockedKeys<'_> {
-    /// Returns `None` unless the call has read all of `keys`.
-    fn records_of(&self, keys: &[Bytes]) -> Option<Vec<Option<Record>>> {
-        let mut records = Vec::new();
-        for key in keys {
-            let position = self.keys.binary_search(key).ok()?;
-            records.push(self.read.records[position].clone());
+impl<'k> LockedSnapshot<'k> {
+    /// Adds the result of a call that was sent with the timestamp `at`. If a key has changed since then, only this call
+    /// remains.
+    fn add(&mut self, keys: &'k [Bytes], read: LockedRead) {
+        let has_changed = read.changed_key.is_some() && !bugs::on(Bug::FurtherLockKeepsTimestamp);
+        if self.at.is_none() || has_changed {
+            self.at = read.at;
+            self.records.clear();
         }
-        Some(records)
+        self.records.extend(keys.iter().zip(read.records));
+    }
+
+    /// Returns `None` unless the snapshot has all of `keys`.
+    fn records_of(&self, keys: &[Bytes]) -> Option<Vec<Option<Record>>> {
+        let record_of = |key| self.records.get(key).cloned();
+        keys.iter().map(record_of).collect()
     }
 }
 
@@ -205,9 +213,8 @@ impl TxnReader {
         let planned = Vec::from_iter(planned);
         let locked = self.try_lock_all(&planned).await;
 
-        // The last call for locks may already have read the keys.
-        let (at, records) = if let Some(locked) = locked
-            && let Some(at) = locked.read.at
+        // The calls for locks may already have read the keys.
+        let (at, records) = if let Some(at) = locked.at
             && let Some(records) = locked.records_of(keys)
         {
             (at, records)
@@ -227,24 +234,28 @@ impl TxnReader {
         })
     }
 
-    /// Locks sorted keys that the closure has not asked for, and returns the read of the last call. If that fails, the
+    /// Locks sorted keys that the closure has not asked for, and returns what it has read. If that fails, the
     /// attempt continues optimistically. Keys that the user may not write are skipped.
-    async fn try_lock_all<'k>(&self, mut keys: &'k [Bytes]) -> Option<LockedKeys<'k>> {
+    async fn try_lock_all<'k>(&self, mut keys: &'k [Bytes]) -> LockedSnapshot<'k> {
         if !self.planned.is_empty() {
             self.locks.keep_alive();
         }
         let mut max_keys = limits::MAX_TXN_LOCKS;
-        let mut last = None;
+        let mut snapshot = LockedSnapshot::default();
         while !keys.is_empty() {
             let requested = &keys[..keys.len().min(max_keys)];
-            match self
-                .locks
-                .acquire(requested, LockedReadOptions::default())
-                .await
-            {
+            // A node compares only the key of a range with the snapshot, so the timestamp must follow the last lock.
+            if self.locks.has_ranges() {
+                snapshot = LockedSnapshot::default();
+            }
+            let options = LockedReadOptions {
+                read_ts: snapshot.at,
+                ..LockedReadOptions::default()
+            };
+            match self.locks.acquire(requested, options).await {
                 Ok(read) => {
                     let (locked, rest) = keys.split_at(read.records.len());
-                    last = Some(LockedKeys { keys: locked, read });
+                    snapshot.add(locked, read);
                     keys = rest;
                 }
                 // The error doesn't say which key was denied, so lock the remaining keys one by one.
@@ -255,11 +266,11 @@ impl TxnReader {
                 Err(error) => {
                     tracing::debug!(%error, "the attempt continues without locks");
                     self.locks.release();
-                    return None;
+                    return LockedSnapshot::default();
                 }
             }
         }
-        last
+        snapshot
     }
 
     /// Locks keys that the closure needs. After a deadlock, releases all locks, and makes the attempt fail.
@@ -504,8 +515,7 @@ impl TxnReader {
         let Some((key, seen)) = refreshable.values.first_key_value() else {
             // The attempt only writes, so no read has locked the planned keys yet.
             let planned: Vec<Bytes> = self.planned.iter().cloned().collect();
-            let locked = self.try_lock_all(&planned).await;
-            return Ok(locked.and_then(|locked| locked.read.at));
+            return Ok(self.try_lock_all(&planned).await.at);
         };
 
         let is_only_read = refreshable.values.len() == 1 && commit.read_keys == [key.clone()];

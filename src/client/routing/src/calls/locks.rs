@@ -48,12 +48,14 @@ impl ContendedKeys {
             .is_some_and(|seen| seen.elapsed() < CONTENTION_MEMORY)
     }
 
-    fn insert(&self, key: Bytes) {
+    fn insert<'k>(&self, added: impl Iterator<Item = &'k Bytes>) {
         let mut keys = self.0.lock();
         let now = Instant::now();
-        keys.retain(|other, seen| now - *seen < CONTENTION_MEMORY && *other != key);
-        if keys.len() < MAX_CONTENDED_KEYS {
-            keys.insert(key, now);
+        keys.retain(|_, seen| now - *seen < CONTENTION_MEMORY);
+        for key in added {
+            if keys.len() < MAX_CONTENDED_KEYS || keys.contains_key(key) {
+                keys.insert(key.clone(), now);
+            }
         }
     }
 }
@@ -265,18 +267,28 @@ impl HeldLocks {
         }
     }
 
-    /// Records that a commit has released the locks of its keys. Both lists are sorted. The written keys for which the
-    /// transaction had to wait become [`ContendedKeys`].
+    /// Records that a commit has released the locks of its keys. Both lists are sorted.
+    ///
+    /// If the transaction had to wait for a key that it has written, all keys that it has locked and written become
+    /// [`ContendedKeys`]. Its rivals wait at the first of them, so the others never block. But the next transaction needs
+    /// them too, and a call that locks keys also reads them.
     pub fn committed(&self, reads: &[Bytes], writes: &[Bytes]) {
         let mut state = self.state.lock();
+        let is_written = |key: &&Bytes| writes.binary_search(key).is_ok();
+        if state.waited_for.iter().any(|key| is_written(&key)) {
+            // The keys that have blocked come first, because the room is limited.
+            let others = state.keys.difference(&state.waited_for);
+            let contended = state.waited_for.iter().chain(others).filter(is_written);
+            self.connection.shared.contended.insert(contended);
+        }
         state
             .keys
             .retain(|key| reads.binary_search(key).is_err() && writes.binary_search(key).is_err());
-        for key in &state.waited_for {
-            if writes.binary_search(key).is_ok() {
-                self.connection.shared.contended.insert(key.clone());
-            }
-        }
+    }
+
+    /// Returns whether the locks of some keys extend over ranges.
+    pub fn has_ranges(&self) -> bool {
+        !self.ranges.is_empty()
     }
 
     /// Releases all locks, and refuses new ones.
