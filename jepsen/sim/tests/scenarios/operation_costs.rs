@@ -1,14 +1,14 @@
 //! Counts the work of each kind of operation, and compares it with the table in docs/reference/costs.md.
 
 use std::alloc::System;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_client::{Client, Txn};
-use kvorum_sim_hosts::{LinkBehavior, Machine};
+use kvorum_sim_hosts::{DiskBehavior, LinkBehavior, Machine};
 use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::limits::LOCK_TTL_MS;
 use rand::rngs::SmallRng;
@@ -472,6 +472,57 @@ fn compare_with_document(rows: &[String]) {
             "the costs have changed. If that is intended, run the test with UPDATE_GOLDENFILES=1:\n{documented}\n{measured}"
         );
     }
+}
+
+/// In the table, a message takes so long that no follower becomes spare, and that heartbeats are a large part of the counts.
+#[test]
+#[ignore = "slow: run scripts/test --all"]
+fn a_lone_transfer_on_a_fast_network_pays_only_for_its_read_and_its_prepares() {
+    run_with_tick(SECOND / 1000, || async {
+        kvorum_sim_hosts::tune("cache_miss_percent", 0);
+        let split_keys = vec!["b".into(), "c".into()];
+        let scenario = Scenario::start_with_split_keys(3, split_keys).await;
+        scenario.pause_placement().await;
+        let cluster = CostCluster {
+            client: scenario.client().await,
+            scenario,
+            shards: 3,
+            prefixes: vec!['a', 'b', 'c'],
+        };
+        for machine in &cluster.scenario.machines {
+            machine.set_disk(DiskBehavior {
+                max_latency: Duration::ZERO,
+                ..DiskBehavior::default()
+            });
+        }
+        cluster.set_latency(Duration::ZERO);
+        // The nodes have suspected each other at their start, and recover locks early for a while after that.
+        sleep(Duration::from_millis(LOCK_TTL_MS) + 5 * SECOND).await;
+        let leader_of = |key: &str| {
+            let start = user_key(key.as_bytes());
+            cluster.scenario.nodes_with_role(&start, "leader")[0]
+        };
+        assert_eq!(BTreeSet::from(["", "b", "c"].map(leader_of)).len(), 3);
+
+        // The first transfers don't defer their cleanup, and the leaders treat their records as inherited.
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut transfer = async || {
+            let keys = cluster.keys(Load::Transfer.choose_keys(&mut random));
+            Load::Transfer
+                .execute(&cluster.client, &keys, &mut random)
+                .await;
+        };
+        for _ in 0..LONE_OPERATIONS {
+            transfer().await;
+        }
+        cluster.take_work();
+        for _ in 0..LONE_OPERATIONS {
+            transfer().await;
+        }
+        let work = cluster.take_work();
+        let each = |kind| work[kind] as f64 / LONE_OPERATIONS as f64;
+        assert!(each("messages") <= 27.0 && each("syncs") <= 5.5, "{work:?}");
+    });
 }
 
 #[test]
