@@ -711,3 +711,34 @@ async fn an_invalid_commit_locks_nothing() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_of_exactly_the_documented_size_are_committed() {
+    use kvorum::types::limits::{MAX_TXN_BYTES, MAX_TXN_KEYS};
+
+    let cluster = Cluster::start(1, SHARDS).await;
+    let client = cluster
+        .client()
+        .await
+        .with_deadline(Duration::from_secs(120));
+    for prefixes in [["a", "a"], ["1", "x"]] {
+        let key = |number: usize| format!("{}/{number:06}", prefixes[number % 2]);
+        let update = async |count: usize| {
+            let keys = Vec::from_iter((0..count).map(key));
+            let attempt = async |txn: kvorum::client::Txn| {
+                txn.get_many(&keys[..MAX_TXN_KEYS]).await?;
+                keys.iter().try_for_each(|key| txn.put(key, "1"))
+            };
+            client.transact(attempt).await
+        };
+        update(MAX_TXN_KEYS).await.expect("each key counts once");
+        let error = update(MAX_TXN_KEYS + 1).await.expect_err("too many keys");
+        assert_eq!(error.kind, ErrorKind::Invalid);
+
+        let value = bytes::Bytes::from(vec![0; MAX_TXN_BYTES / 16 - key(0).len()]);
+        let write = async |txn: kvorum::client::Txn| {
+            (0..16).try_for_each(|number| txn.put(key(number), value.clone()))
+        };
+        client.transact(write).await.expect("exactly the limit");
+    }
+}

@@ -70,13 +70,13 @@ pub const DEFAULT_DEADLINE_MS: u64 = 10 * 1000;
 /// The maximum number of shards in a cluster.
 pub const MAX_SHARDS: usize = 4096;
 /// The maximum number of keys that a transaction may read and write. A key that is both read and written
-/// counts twice.
+/// counts once.
 pub const MAX_TXN_KEYS: usize = 10_000;
 /// The maximum number of ranges that a transaction may read and delete.
 pub const MAX_TXN_RANGES: usize = 1_000;
 /// The maximum number of keys that a transaction may read with `get_for_update`.
 pub const MAX_TXN_LOCKS: usize = 256;
-/// The maximum size of a transaction, in bytes of keys and values. The maximum lifetime of a transaction is
+/// The maximum size of a transaction, in bytes of its read keys, written keys and values. The maximum lifetime of a transaction is
 /// [`MAX_COMMAND_AGE_MS`].
 pub const MAX_TXN_BYTES: usize = MAX_BATCH_BYTES;
 /// The maximum number of keys in an internal transaction, which updates a query index. This is enough to

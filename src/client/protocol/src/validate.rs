@@ -375,11 +375,14 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         )));
     }
 
-    txn_counts(
-        commit.read_keys.len() + commit.absent_values.len(),
-        commit.read_ranges.len() + commit.delete_ranges.len(),
-        commit.writes.len() + sagas,
-    )?;
+    let mut counts = TxnKeyCounts {
+        reads: commit.read_keys.len() + commit.absent_values.len(),
+        writes: commit.writes.len() + sagas,
+        both: commit.read_keys.len().min(commit.writes.len()),
+    };
+    // This first check assumes that as many keys as possible count once. It limits the work below.
+    let ranges = commit.read_ranges.len() + commit.delete_ranges.len();
+    txn_counts(counts, ranges)?;
 
     // Check each part, and add up their sizes.
     let mut bytes = 0;
@@ -396,6 +399,10 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, key, "written")?;
         bytes += size_bytes;
     }
+
+    let is_written = |read: &&Bytes| seen.contains(*read);
+    counts.both = commit.read_keys.iter().filter(is_written).count();
+    txn_counts(counts, ranges)?;
 
     // Each condition uses up a written key, so a second condition on this key fails too.
     for condition in &commit.conditions {
@@ -447,18 +454,34 @@ pub fn start_timestamp(raw: u64) -> Result<Timestamp> {
     }
 }
 
+/// The numbers of the keys of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnKeyCounts {
+    /// The keys that it reads.
+    pub reads: usize,
+    /// The keys that it writes.
+    pub writes: usize,
+    /// The keys that it reads and writes.
+    pub both: usize,
+}
+
 /// Checks the number of keys and ranges of a transaction: at least one write, and at most
 /// [`limits::MAX_TXN_KEYS`] keys and [`limits::MAX_TXN_RANGES`] ranges.
-pub fn txn_counts(reads: usize, ranges: usize, writes: usize) -> Result<()> {
+pub fn txn_counts(keys: TxnKeyCounts, ranges: usize) -> Result<()> {
+    let TxnKeyCounts {
+        reads,
+        writes,
+        both,
+    } = keys;
     if writes == 0 {
         return Err(Error::invalid(
             "the transaction has no writes: reads at one start timestamp are already consistent and need no \
              commit",
         ));
     }
-    if reads + writes > limits::MAX_TXN_KEYS {
+    if reads + writes - both > limits::MAX_TXN_KEYS {
         return Err(Error::invalid(format!(
-            "the transaction reads {reads} keys and writes {writes}, but the limit is {} in total: split it, \
+            "the transaction reads {reads} keys and writes {writes}, but the limit is {} different keys: split it, \
              or read a range instead of many keys",
             limits::MAX_TXN_KEYS
         )));

@@ -78,10 +78,10 @@ impl TxnCommit {
                 "the transaction has no writes: a read-only transaction needs no commit",
             ));
         }
-        if reads.len() + writes.len() > max.keys {
+        if reads.len() + writes.len() > max.keys && self.part.keys().len() > max.keys {
             return Err(Error::invalid(format!(
-                "the transaction reads {} keys and writes {}, together over the limit of {}: split it up, or \
-                 read ranges in place of single keys",
+                "the transaction reads {} keys and writes {}, and their different keys are over the limit of {}: \
+                 split it up, or read ranges in place of single keys",
                 reads.len(),
                 writes.len(),
                 max.keys
@@ -250,7 +250,14 @@ fn check_range(range: &KeyRange) -> Result<()> {
 }
 
 fn check_size(part: &TxnPart, max_bytes: usize) -> Result<()> {
-    let size_bytes = part.size_bytes();
+    // The keyspace bytes don't count, because users don't see them.
+    let bounds = part
+        .all_ranges()
+        .map(|range| 1 + usize::from(range.end.is_some()));
+    let keys = part.reads.len() + part.writes.len() + part.conditions.len();
+    let size_bytes = part
+        .size_bytes()
+        .saturating_sub(keys + bounds.sum::<usize>());
     if size_bytes > max_bytes {
         return Err(Error::invalid(format!(
             "the transaction has {size_bytes} bytes of keys and values, over the limit of {max_bytes}: split \

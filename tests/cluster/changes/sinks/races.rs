@@ -145,7 +145,7 @@ async fn an_expiry_deletes_no_foreign_row() -> Result<()> {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_large_transaction_overwrites_no_foreign_row() -> Result<()> {
     let (_source, client, replica) = copied(10).await;
-    put_all(&client, keys(0..MAX_TXN_KEYS / 2), "2").await;
+    put_all(&client, keys(0..MAX_TXN_KEYS), "2").await;
     race(&client, &replica).await?;
     assert_eq!(replica.client().counter("row/00008").await?, 2);
     Ok(())

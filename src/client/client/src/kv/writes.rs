@@ -296,7 +296,7 @@ impl Client {
     /// # Errors
     /// As for [`put`](Self::put). Also `Invalid` if the batch has no steps or exceeds a limit. If the keys
     /// are in several shards, also the errors of [`transact`](Self::transact), and the limits of transactions
-    /// apply: at most 10,000 keys, where a written key counts twice.
+    /// apply: at most 10,000 keys.
     pub async fn batch(&self, batch: Batch) -> Result<BatchOutcome> {
         let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
         match client.batch_in_one_shard(&batch).await {

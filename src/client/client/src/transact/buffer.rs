@@ -147,6 +147,8 @@ pub(super) struct TxnBuffer {
     phase: TxnPhase,
     writes: BTreeMap<Bytes, BufferedWrite>,
     reads: BTreeSet<Bytes>,
+    /// The number of keys that are in both `reads` and `writes`.
+    read_and_written: usize,
     /// For each scan, the part of its range that was returned so far.
     ranges: Vec<KeyRange>,
     /// The values for which a lookup has found no row.
@@ -229,7 +231,10 @@ impl TxnBuffer {
         self.bytes += write.size_bytes();
         match self.writes.insert(key.clone(), write) {
             Some(before) => self.bytes -= before.size_bytes(),
-            None => self.bytes += key.len(),
+            None => {
+                self.bytes += key.len();
+                self.read_and_written += usize::from(self.reads.contains(&key));
+            }
         }
         self.check_limits()
     }
@@ -281,6 +286,7 @@ impl TxnBuffer {
         for key in keys {
             if self.reads.insert(key.clone()) {
                 self.bytes += key.len();
+                self.read_and_written += usize::from(self.writes.contains_key(key));
             }
         }
         self.check_limits()
@@ -312,8 +318,13 @@ impl TxnBuffer {
         }
     }
 
-    fn read_count(&self) -> usize {
-        self.reads.len() + self.absent_values.len()
+    /// An operation on a saga or a workflow counts as a write.
+    fn key_counts(&self) -> validate::TxnKeyCounts {
+        validate::TxnKeyCounts {
+            reads: self.reads.len() + self.absent_values.len(),
+            writes: self.writes.len().max(1),
+            both: self.read_and_written,
+        }
     }
 
     /// Fails with `Invalid` if the keys and values exceed a limit. The limits apply only to transactions that
@@ -324,7 +335,7 @@ impl TxnBuffer {
         }
         // Scans may still grow, and be merged. So their ranges are not counted yet.
         let range_count = 0;
-        validate::txn_counts(self.read_count(), range_count, self.writes.len())?;
+        validate::txn_counts(self.key_counts(), range_count)?;
         validate::txn_bytes(self.bytes)
     }
 
@@ -333,7 +344,7 @@ impl TxnBuffer {
     /// transaction writes, because the limits don't apply to other transactions.
     pub(super) fn check_commit(&self) -> Result<()> {
         let ranges = KeyRange::merge(self.ranges.clone());
-        validate::txn_counts(self.read_count(), ranges.len(), self.writes.len().max(1))?;
+        validate::txn_counts(self.key_counts(), ranges.len())?;
         validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
     }
 

@@ -21,7 +21,7 @@ class Txn:
     Writes are buffered until the commit, so they return at once and never raise `UndeterminedError`: `Client.transact`
     raises the errors of the commit. After the attempt has ended, all calls raise `InvalidError`.
 
-    A transaction that writes is limited to 10,000 keys (a key that is read and written counts twice), 1,000 scanned
+    A transaction that writes is limited to 10,000 different keys that it reads or writes, 1,000 scanned
     ranges, 16 MiB of keys and values, and 100 operations on sagas and workflows. Beyond a limit, the call or the commit
     raises `InvalidError`.
     """
