@@ -26,7 +26,7 @@ use super::ShardState;
 use super::participant::lock;
 use kvorum_rows::changelog_row::ChangelogValue;
 use kvorum_rows::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, View};
-use kvorum_rows::mvcc::{self, VersionRow, VersionSummary};
+use kvorum_rows::mvcc::{self, VersionFinder, VersionRow, VersionSummary};
 use kvorum_rows::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
@@ -363,10 +363,8 @@ impl ChangesPagePlan {
 
     /// Reads the values of the changes. `view` and `request` must be those of [`new`](Self::new).
     ///
-    /// To find a version by its timestamp, the store goes back from the latest version of the key. This is slow
-    /// if the key has been changed many times since. However, a superseded version can be found directly, by the
-    /// timestamp of the change that superseded it. So each value is read when the page reaches the next change of
-    /// the same key. Only the last change of each key in the page needs a search.
+    /// A superseded version can be found directly, by the timestamp of the change that superseded it. So each value is
+    /// read when the page reaches the next change of the same key. Only the last change of each key needs a search.
     ///
     /// # Errors
     ///
@@ -405,11 +403,7 @@ impl ChangesPagePlan {
             }
         }
 
-        // Search for the value of each key's last change.
-        for (key, (change, commit_ts)) in last_changes {
-            let version = mvcc::committed_at(view, key, commit_ts)?;
-            set_value(view, change, commit_ts, version)?;
-        }
+        read_last_values(view, last_changes, through)?;
 
         transactions.retain(|transaction| transaction.commit_ts <= through);
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
@@ -423,6 +417,28 @@ impl ChangesPagePlan {
             rest: self.rest,
         })
     }
+}
+
+/// Reads the value of each key's last change in a page, which is its version at the page's end, `through`.
+fn read_last_values(
+    view: &dyn View,
+    last_changes: HashMap<&Bytes, (&mut Change, Timestamp)>,
+    through: Timestamp,
+) -> Result<()> {
+    let mut sorted = Vec::from_iter(last_changes);
+    sorted.sort_unstable_by_key(|(key, _)| *key);
+    let keys: Vec<&[u8]> = sorted.iter().map(|&(key, _)| &key[..]).collect();
+    let is_wanted = |key: &[u8]| keys.binary_search(&key).is_ok();
+
+    let mut finder = VersionFinder::new(view, through, Direction::Forward);
+    for (key, (change, commit_ts)) in sorted {
+        let version = match mvcc::current(view, key, Timestamp::ZERO)? {
+            Some(newest) => finder.find(key, newest, is_wanted)?,
+            None => None,
+        };
+        set_value(view, change, commit_ts, version)?;
+    }
+    Ok(())
 }
 
 /// Marks the deletions of expired keys, and removes those of missing keys. A transaction writes a tombstone even for

@@ -23,7 +23,8 @@
 //! get k at 5             current is @30 → 30/k is b@20 → 20/k is a@10 → 10/k is missing: no result
 //! ```
 //!
-//! Skip pointers make this fast for keys that are written very often (see `row`). Each shard adds the versions that
+//! Skip pointers shorten this way for keys that are written very often (see `row`), and reads of many keys share the work
+//! (see `version_finder`). Each shard adds the versions that
 //! it supersedes to its own [history](crate::shard_history). A version names the shard that wrote it, and thus
 //! the history of the previous version. So reads follow a key through splits and merges without knowing about
 //! them.
@@ -64,6 +65,7 @@ mod replica_spans;
 mod row;
 mod row_format;
 mod version;
+mod version_finder;
 mod write;
 
 #[cfg(test)]
@@ -76,12 +78,11 @@ pub use gc::{
     has_expired_values, may_drop_version, old_versions,
 };
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
-pub use read::{
-    ScannedKey, VersionScan, at, committed_at, current, latest, scan, superseded_at, written_by,
-};
+pub use read::{ScannedKey, VersionScan, at, current, latest, scan, superseded_at, written_by};
 pub use recent_requests::RecentRequests;
 pub use replica_spans::ReplicaSpans;
 pub use row::{VersionRow, lend_record};
 pub use row_format::{VersionSummary, is_tombstone};
 pub use version::{StoredValue, Version};
+pub use version_finder::VersionFinder;
 pub use write::{is_index_entry, overwrite, write};

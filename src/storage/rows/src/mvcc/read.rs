@@ -14,13 +14,12 @@
 //! current        the latest version                         is returned, unless it is at or before the safe point
 //! latest         the latest version                         becomes `None`
 //! at             the version in a snapshot                  becomes `None`
-//! committed_at   the version with exactly this timestamp    is returned
 //! ```
 
 use bytes::Bytes;
 
 use super::family::{REQUEST_PREFIX_BYTES, decode_ts, put_request_key};
-use super::{VersionRow, VersionSummary, gc, is_tombstone};
+use super::{VersionFinder, VersionRow, VersionSummary, gc, is_tombstone};
 use crate::engine::rows::RowWrite;
 use crate::engine::{Family, RowIter, View};
 use crate::shard_history::{self, ShardHistories};
@@ -58,19 +57,9 @@ fn has_value(row: &VersionRow) -> bool {
 /// Returns the version of `key` in a snapshot at `ts`, or `None` if the key did not exist. `ts` must not be
 /// below the safe point, because the result would then depend on garbage collection.
 pub fn at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Option<VersionRow>> {
-    match current(view, key, Timestamp::ZERO)? {
-        Some(newest) => visible(view, key, newest, ts),
-        None => Ok(None),
-    }
-}
-
-/// Like [`at`], for callers that have already read the latest version, `newest`.
-fn visible(
-    view: &dyn View,
-    key: &[u8],
-    newest: VersionRow,
-    ts: Timestamp,
-) -> Result<Option<VersionRow>> {
+    let Some(newest) = current(view, key, Timestamp::ZERO)? else {
+        return Ok(None);
+    };
     let row = newest_at(view, key, newest, ts)?;
     Ok(row.filter(has_value))
 }
@@ -97,13 +86,7 @@ fn newest_at(
 ) -> Result<Option<VersionRow>> {
     let mut row = newest;
     while row.version.commit_ts > ts {
-        // `later` is the commit timestamp of the oldest version that is known to be too new.
-        let later = if row.skip.to > ts {
-            row.skip.to
-        } else {
-            row.version.commit_ts
-        };
-        match superseded_at(view, row.shard, key, later)? {
+        match step_back(view, key, &row, ts)? {
             Some(older) => row = older,
             None => return Ok(None),
         }
@@ -111,18 +94,20 @@ fn newest_at(
     Ok(Some(row))
 }
 
-/// Returns the version of `key` committed at `commit_ts`, which may be a tombstone. A version that was
-/// superseded at or before the safe point may already have been removed, and is then not found.
-pub fn committed_at(
+/// Returns an earlier version than `row`, which is too new for `ts`. Never passes the version at `ts`.
+pub(super) fn step_back(
     view: &dyn View,
     key: &[u8],
-    commit_ts: Timestamp,
+    row: &VersionRow,
+    ts: Timestamp,
 ) -> Result<Option<VersionRow>> {
-    let Some(newest) = current(view, key, Timestamp::ZERO)? else {
-        return Ok(None);
+    // `later` is the commit timestamp of the oldest version that is known to be too new.
+    let later = if row.skip.to > ts {
+        row.skip.to
+    } else {
+        row.version.commit_ts
     };
-    let row = newest_at(view, key, newest, commit_ts)?;
-    Ok(row.filter(|row| row.version.commit_ts == commit_ts))
+    superseded_at(view, row.shard, key, later)
 }
 
 /// Returns the version of `key` that `shard` superseded with its write at `ts`. The result may be a tombstone.
@@ -219,9 +204,10 @@ pub fn scan<'v>(
 
 /// Like [`scan`], but lends each key and its encoded version.
 pub struct VersionScan<'v> {
-    view: &'v dyn View,
+    range: KeyRange,
     ts: Timestamp,
     newest: RowIter<'v>,
+    finder: VersionFinder<'v>,
     /// The last version that was found in the history.
     older: Option<Bytes>,
 }
@@ -234,9 +220,10 @@ impl<'v> VersionScan<'v> {
             view.scan_current(range, direction, ts)
         };
         Self {
-            view,
+            range: range.clone(),
             ts,
             newest,
+            finder: VersionFinder::new(view, ts, direction),
             older: None,
         }
     }
@@ -250,7 +237,10 @@ impl<'v> VersionScan<'v> {
         if VersionSummary::of(raw)?.commit_ts > self.ts {
             // The latest version is too new, so look in the history.
             let newest = VersionRow::decode(Bytes::copy_from_slice(raw))?;
-            self.older = visible(self.view, key, newest, self.ts)?.map(|row| row.raw);
+            let older = self
+                .finder
+                .find(key, newest, |key| self.range.contains(key))?;
+            self.older = older.filter(has_value).map(|row| row.raw);
             return Ok(Some((key, self.older.as_deref())));
         }
         let exists = !is_tombstone(raw)?;

@@ -148,3 +148,49 @@ fn skip_pointers_shorten_reads_of_old_snapshots() {
         );
     }
 }
+
+#[test]
+fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_written_since() {
+    const KEYS: u64 = 500;
+    let key = |number: u64| Bytes::from(format!("{number:04}"));
+    for rounds in [3, 40, 200] {
+        let engine = MemoryEngine::new();
+        let view = engine.view();
+        let mut overlay = Overlay::new(view.as_ref());
+        for ts in 0..rounds * KEYS {
+            // Each round has another order. Another shard writes the second half of the history.
+            let key = key((ts * 7 + ts / KEYS * 13) % KEYS);
+            let shard = ShardId(1 + 2 * ts / (rounds * KEYS));
+            let previous = current(&overlay, &key, Timestamp::ZERO).expect("reads");
+            let id = RequestId {
+                seen_ts: Timestamp(ts),
+                unique: 0,
+            };
+            let version = Version::put(previous.as_ref(), Timestamp(ts + 1), id, Bytes::new());
+            write(&mut overlay, shard, &key, previous, &version).expect("writes");
+        }
+
+        let ts = Timestamp(rounds * KEYS * 3 / 5);
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let counting = CountingView {
+                view: &overlay,
+                reads: Cell::new(0),
+            };
+            let scanned = scan(&counting, &KeyRange::all(), direction, ts);
+            let scanned: Vec<_> = scanned.map(|row| row.expect("reads")).collect();
+            assert_eq!(scanned.len() as u64, KEYS);
+            let lookups = u64::from(counting.reads.get());
+            assert!(lookups <= KEYS * 11 / 10, "{lookups} after {rounds} rounds");
+            for ScannedKey { key, row } in scanned {
+                assert_eq!(row, at(&overlay, &key, ts).expect("reads"));
+            }
+        }
+
+        // These versions are in the history of the first shard.
+        let ts = Timestamp(KEYS);
+        for scanned in scan(&overlay, &KeyRange::all(), Direction::Forward, ts) {
+            let ScannedKey { key, row } = scanned.expect("reads");
+            assert_eq!(row, at(&overlay, &key, ts).expect("reads"));
+        }
+    }
+}
