@@ -11,6 +11,7 @@ mod etcd_watches;
 mod fairness;
 mod full_followers;
 mod growth;
+mod idle_subscribers;
 mod narrow_links;
 mod operation_costs;
 mod paused_leader;

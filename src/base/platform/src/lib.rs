@@ -22,6 +22,8 @@ pub mod net;
 #[cfg(feature = "server")]
 pub mod private;
 #[cfg(feature = "server")]
+mod range_index;
+#[cfg(feature = "server")]
 pub mod sync_mark;
 pub mod task;
 pub mod thread;
@@ -41,6 +43,8 @@ pub use erased_box::ErasedBox;
 pub use future_set::{FutureSet, run_concurrently};
 pub use gathering::Gathering;
 pub use keyed_locks::KeyedLocks;
+#[cfg(feature = "server")]
+pub use range_index::RangeIndex;
 pub use thread::spawn_blocking;
 
 /// Whether this build contains failpoints. A release build has none.

@@ -95,12 +95,3 @@ pub fn detached(kv: &KeyValue) -> KeyValue {
         ..kv.clone()
     }
 }
-
-/// Returns the later of two ends of ranges. `None` is later than all keys.
-pub fn later_end<'a>(first: &'a Option<Bytes>, second: &'a Option<Bytes>) -> &'a Option<Bytes> {
-    match (first, second) {
-        (None, _) => first,
-        (Some(first_key), Some(second_key)) if first_key >= second_key => first,
-        _ => second,
-    }
-}

@@ -127,6 +127,7 @@ pub use storage::bootstrap::{create_empty_replica, create_groups, list_groups, p
 pub use storage::installation::recover;
 pub use storage::key_subscribers::KeyChange;
 pub use storage::offline_replica::OfflineReplica;
+pub use storage::range_watchers::RangeWatch;
 pub use storage::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
 pub use storage::replica_data::{ApplyProgress, ReplicaData};
 pub use storage::snapshot::{ReceivedSnapshot, SnapshotData};

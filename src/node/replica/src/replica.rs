@@ -60,6 +60,8 @@ pub struct Replica {
     pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
     /// The newest timestamp after whose allocation this replica has confirmed its leadership for a read.
     pub(crate) confirmed_ts: AtomicU64,
+    /// Held by the waiting request that announces the subscribers of this replica to its leader.
+    pub(crate) announcer: tokio::sync::Mutex<()>,
     /// The numbers of keys that earlier counts have found in parts of the shard.
     pub(crate) counted_spans: Arc<Mutex<shard::CountedSpans>>,
     /// The reads of this replica. On the leader, this includes the reads for which followers request a read
@@ -109,6 +111,7 @@ impl Replica {
             waits: Mutex::default(),
             closed_timestamp_tracker: Mutex::default(),
             confirmed_ts: AtomicU64::default(),
+            announcer: tokio::sync::Mutex::default(),
             counted_spans: Arc::default(),
             recent_reads: KeySampler::default(),
             recent_writes: KeySampler::default(),

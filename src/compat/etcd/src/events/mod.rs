@@ -1,6 +1,5 @@
 //! Reads the changelog for the watches of a node, and keeps its recent events.
 
-pub mod range_index;
 pub mod revision;
 
 pub mod watch_cache;

@@ -28,9 +28,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::range_index::RangeIndex;
 use super::revision::{RevisionBatch, RevisionEvents, event_key};
 use crate::range_set::RangeSet;
+use kvorum_platform::RangeIndex;
 
 /// The size of the revisions that a stream receives at a time.
 pub const BATCH_BYTES: usize = 1024 * 1024;

@@ -39,10 +39,10 @@ use tokio::sync::Notify;
 
 use super::watcher::EtcdWatcher;
 use crate::events::feed::ShardFeed;
-use crate::events::range_index::RangeIndex;
 use crate::events::revision::{RevisionBatch, event_key};
 use crate::events::watch_cache::{MAX_STREAM_RANGES, StreamId, WatchCacheRead};
 use crate::range_set::RangeSet;
+use kvorum_platform::RangeIndex;
 use kvorum_types::limits::MAX_SUBSCRIBED_RANGES;
 
 /// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.

@@ -7,6 +7,7 @@ pub(super) mod kept_ranges;
 pub(super) mod key_subscribers;
 pub(crate) mod needed_index;
 pub(super) mod offline_replica;
+pub(crate) mod range_watchers;
 pub(super) mod records;
 pub(super) mod removed_replicas;
 pub(super) mod replica_data;

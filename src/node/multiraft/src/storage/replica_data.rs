@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::key_subscribers::{KeyChange, KeySubscribers};
 use super::needed_index::NeededIndex;
+use super::range_watchers::RangeWatchers;
 use super::records::{self, AppliedRecord, SnapshotRecord};
 use super::snapshot::{SnapshotData, SnapshotSource};
 use super::state_machine::GroupSnapshot;
@@ -52,6 +53,7 @@ pub struct ReplicaData {
     pub(super) subscribers: KeySubscribers,
     pub(super) deleted_spans: DeletedSpans,
     pub needed_index: NeededIndex,
+    pub range_watchers: Arc<RangeWatchers>,
 }
 
 impl ReplicaData {
@@ -77,6 +79,7 @@ impl ReplicaData {
             write_timer: WriteTimer::default(),
             subscribers: KeySubscribers::default(),
             needed_index: NeededIndex::default(),
+            range_watchers: Arc::default(),
         }))
     }
 

@@ -2,13 +2,16 @@
 //!
 //! ```text
 //! observe the counters ── read the changelog if they have changed ── changes: return them
-//!        ^                                                        └─ none: wait for the next applied entry ─┐
+//!        ^                                                        └─ none: wait for an entry with its keys ─┐
 //!        └──────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! The *counters* are the numbers of the replica's changelog rows and of its locks. They are cheap to read, and a
 //! [`ChangeDetector`] uses them to decide whether the changelog must be read. The *closed timestamp* is that of the last
 //! applied command. A page's `through` is the timestamp up to which it is complete, where the next read continues.
+//!
+//! A request that has read everything, and has found no lock, is *quiet*: it sleeps until an entry touches its
+//! [range](RangeWatch), and never reads the changes in between. Any other request checks after each entry.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use super::{check_not_truncated, page_request};
 use crate::blocking_reads::consume_page_budget;
 use crate::replica::Replica;
 use kvorum_memory::{CallMemory, Purpose, Reservation};
-use kvorum_multiraft::Leadership;
+use kvorum_multiraft::{Leadership, RangeWatch};
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
 use kvorum_types::{KeyRange, Lock, Result, Timestamp, limits};
@@ -102,13 +105,15 @@ impl Replica {
         let mut applied = self.group.watch_applied();
         let mut detector = ChangeDetector::new(after);
         let mut checked_at = Instant::now();
+        let watch = self.group.replica().range_watchers.watch(range);
         loop {
             if let Leadership::Stopped { .. } = self.group.leadership() {
                 return Err(self.not_ready("has stopped"));
             }
             // Mark the progress as seen before observing, so that each later entry ends the wait below.
-            applied.borrow_and_update();
+            let applied_index = applied.borrow_and_update().index;
             let observed = self.observe(range, after)?;
+            let mut is_unlocked = observed.counters.locks == 0;
 
             // Read the changelog only if it may have changed.
             let is_last_check = Instant::now() >= until;
@@ -121,6 +126,7 @@ impl Replica {
                     return Ok(ChangesWait::with_changes(new.page, position));
                 }
 
+                is_unlocked |= new.blocked_by.is_none();
                 let must_read_again =
                     detector.record_read(observed.counters, up_to, new.page.through);
                 if must_read_again && !is_last_check {
@@ -132,6 +138,16 @@ impl Replica {
                     page: empty_page(detector.unchanged_through),
                     available: None,
                 });
+            }
+
+            let is_quiet = is_unlocked
+                && observed.closed_after <= detector.unchanged_through
+                && applied_index >= watch.after_index
+                && watch.touched_after().is_none();
+            if is_quiet {
+                let untouched_through = self.wait_quietly(&watch, until).await;
+                detector.unchanged_through = detector.unchanged_through.max(untouched_through);
+                continue;
             }
 
             // Wait for the next applied entry, but check at most once in each `CHECK_INTERVAL`.
@@ -146,6 +162,34 @@ impl Replica {
             };
             // Check once more after the timeout.
             let _ = tokio::time::timeout_at(until, next_apply).await;
+        }
+    }
+
+    /// Waits until an entry touches the range of a quiet request, or until `until`. Returns a timestamp up to which the range
+    /// has no changes.
+    async fn wait_quietly(&self, watch: &RangeWatch, until: Instant) -> Timestamp {
+        // One of the quiet requests wakes up for each entry, to tell the leader about all of them.
+        let announce = async {
+            let _turn = self.announcer.lock().await;
+            let mut applied = self.group.watch_applied();
+            while applied.changed().await.is_ok() {
+                self.announce_subscribers();
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = watch.touched() => self.announce_subscribers(),
+            () = tokio::time::sleep_until(until) => {}
+            () = announce => {}
+        }
+
+        // Read the closed timestamp first: the entries up to it have reported their keys by then.
+        let closed = self.closed_ts();
+        match watch.touched_after() {
+            Some(closed_before_touch) => closed_before_touch,
+            None if watch.belongs_to(&self.group.replica().range_watchers) => closed,
+            None => Timestamp::ZERO,
         }
     }
 
@@ -183,6 +227,7 @@ impl Replica {
         content: WaitContent,
     ) -> Result<NewChanges> {
         consume_page_budget().await;
+        kvorum_platform::count_work("changelog_reads", 1);
         let range = request.range.clone();
         let after = request.after;
         let call = CallMemory::current();

@@ -243,6 +243,7 @@ impl ReplicaStateMachine {
         };
         let _applying = self.rows.write_lock.applying.read();
         let _writing = replica.deleted_spans.begin_write(&batch, &descriptor.range);
+        replica.range_watchers.report(&batch, previous, &applied);
 
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.

@@ -119,6 +119,8 @@ impl Installation {
         // `installs` is incremented before and after the rows are replaced, as in a seqlock. While it is odd, the rows
         // may not match the published state, so readers get no view.
         replica.installs.fetch_add(1, Ordering::AcqRel);
+        let watchers = &replica.range_watchers;
+        watchers.report_all(&replica.applied(), &self.record.applied);
         reached("install_recorded");
         if !self.absorbed.is_empty() {
             reached("install_merges_shards");

@@ -15,7 +15,6 @@ use std::hash::{BuildHasher, Hash, RandomState};
 
 use bytes::Bytes;
 
-use crate::keys::later_end;
 use kvorum_types::KeyRange;
 
 #[derive(Default)]
@@ -97,6 +96,15 @@ impl<Id: Copy> IntervalNode<Id> {
         }
         self.max_end = max_end.clone();
         Some(self)
+    }
+}
+
+/// Returns the later of two ends of ranges. `None` is later than all keys.
+fn later_end<'a>(first: &'a Option<Bytes>, second: &'a Option<Bytes>) -> &'a Option<Bytes> {
+    match (first, second) {
+        (None, _) => first,
+        (Some(first_key), Some(second_key)) if first_key >= second_key => first,
+        _ => second,
     }
 }
 

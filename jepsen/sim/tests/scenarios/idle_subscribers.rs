@@ -1,0 +1,62 @@
+//! Subscriptions cost nothing while other keys are written.
+
+use futures::StreamExt;
+use futures::future::join_all;
+use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions, Timestamp};
+use tokio::time::{Instant, sleep};
+
+use crate::support::{SECOND, Scenario, run_with_tick};
+
+const SUBSCRIBERS: u64 = 10;
+const PUTS: u64 = 300;
+
+/// Returns when the first change of a key has arrived.
+async fn receive(client: &Client, key: String, since: Timestamp) -> Instant {
+    let options = SubscribeOptions::prefix(key).since(Since::Timestamp(since));
+    let mut changes = client.subscribe(options).expect("valid options");
+    loop {
+        let delivery = changes.next().await.expect("open").expect("an event");
+        if let ChangeEvent::Changes(_) = delivery.event {
+            return Instant::now();
+        }
+    }
+}
+
+#[test]
+fn writes_of_other_keys_cause_few_reads_of_the_changelog_and_delay_no_change() {
+    run_with_tick(SECOND / 1000, || async {
+        let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
+        let follower = cluster.nodes_with_role(b"", "follower")[0];
+        let subscriber = cluster.client_of(follower).await;
+        let writer = cluster.client().await;
+        let since = writer.timestamp().await.expect("a timestamp");
+        let key = |number| format!("watched/{number}");
+
+        let received = (0..SUBSCRIBERS).map(|number| receive(&subscriber, key(number), since));
+        let writes = async {
+            sleep(SECOND).await;
+            cluster.machines[follower].take_work();
+            for _ in 0..PUTS {
+                writer.put("unrelated", "1").await.expect("written");
+            }
+            let work = cluster.machines[follower].take_work();
+            let reads = work.get("changelog_reads").copied().unwrap_or(0);
+            assert!(reads < SUBSCRIBERS * PUTS / 20, "{reads} reads");
+
+            let mut written = Vec::new();
+            for number in 0..SUBSCRIBERS {
+                writer.put(key(number), "1").await.expect("written");
+                written.push(Instant::now());
+            }
+            written
+        };
+        let (received, written) = tokio::join!(join_all(received), writes);
+        for (received, written) in received.into_iter().zip(written) {
+            assert!(
+                received <= written + SECOND / 50,
+                "{:?}",
+                received - written
+            );
+        }
+    });
+}
