@@ -314,8 +314,14 @@ fn transactions_have_limits() {
         read_keys: many(reads),
         ..txn(many(writes).into_iter().map(delete).collect())
     };
-    assert!(commit(&of(5_000, 5_000)).is_ok());
-    assert_invalid(commit(&of(5_001, 5_000)), &["5001", "5000", "10000"]);
+    assert!(commit(&of(10_000, 10_000)).is_ok());
+    assert_invalid(commit(&of(10_001, 5_000)), &["10001", "5000", "10000"]);
+    let disjoint = |reads: usize| v1::CommitRequest {
+        read_keys: many(5_000 + reads).split_off(5_000),
+        ..of(0, 5_000)
+    };
+    assert!(commit(&disjoint(5_000)).is_ok());
+    assert_invalid(commit(&disjoint(5_001)), &["5001", "5000", "10000"]);
     let ranges = |count| v1::CommitRequest {
         read_ranges: many(count)
             .into_iter()

@@ -65,6 +65,10 @@ impl KeySampler {
         self.requests.load(Ordering::Relaxed)
     }
 
+    pub fn clear_sample(&self) {
+        self.sample.lock().clear();
+    }
+
     /// Returns the percentage of the recent requests that a split at `key` would divide.
     pub fn percent_divided_by(&self, key: &Bytes) -> u64 {
         self.percent_of(|request| request.span.start < key && request.span.contains(key))

@@ -69,13 +69,25 @@ pub struct ShardLoads(Mutex<HashMap<ShardId, MeasuredLoad>>);
 impl ShardLoads {
     /// Returns the load of a shard. Must be called regularly.
     pub fn of(&self, replica: &Replica) -> ShardLoad {
+        // Simulated machines need no time to compute, so a simulation can set the cost of a write.
+        let writes = replica.recent_writes.requests();
+        let simulated_us = writes * kvorum_platform::tunable("write_cost_us", 0);
+        let measured = replica.group().replica().write_timer.total();
         let totals = WorkTotals {
             reads: replica.recent_reads.requests(),
-            writes: replica.recent_writes.requests(),
-            write_time: replica.group().replica().write_timer.total(),
+            writes,
+            write_time: measured + Duration::from_micros(simulated_us),
             range_since: replica.group().state().range_since,
         };
-        self.update(replica.group().id(), Instant::now(), totals)
+
+        // Requests from before a split or a merge would suggest the wrong boundary.
+        let shard = replica.group().id();
+        let has_same_range = |last: &MeasuredLoad| last.totals.range_since == totals.range_since;
+        if !self.0.lock().get(&shard).is_some_and(has_same_range) {
+            replica.recent_reads.clear_sample();
+            replica.recent_writes.clear_sample();
+        }
+        self.update(shard, Instant::now(), totals)
     }
 
     /// Forgets the load of a shard, because it has changed.

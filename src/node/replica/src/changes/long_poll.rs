@@ -102,10 +102,12 @@ impl Replica {
         timeout: Duration,
     ) -> Result<ChangesWait> {
         let until = Instant::now() + timeout;
-        let mut applied = self.group.watch_applied();
+        let (mut applied, watch) = {
+            let data = self.group.replica();
+            (data.watch(), data.range_watchers.watch(range))
+        };
         let mut detector = ChangeDetector::new(after);
         let mut checked_at = Instant::now();
-        let watch = self.group.replica().range_watchers.watch(range);
         loop {
             if let Leadership::Stopped { .. } = self.group.leadership() {
                 return Err(self.not_ready("has stopped"));
