@@ -3,6 +3,7 @@
 import { useEffect, useRef } from "preact/hooks";
 import uPlot from "uplot";
 import { count, duration, time } from "./format";
+import { useMountedEffect } from "./hooks";
 import type { LagPoint } from "./schema";
 
 /** These colours have enough contrast on light and on dark backgrounds. */
@@ -77,8 +78,8 @@ function options<Point>(element: HTMLElement, { series, format }: ChartProps<Poi
 export function Chart<Point extends { unix_ms: number }>(props: ChartProps<Point>) {
   const { label, points, series, format } = props;
   const container = useRef<HTMLDivElement>(null);
-  const chart = useRef<uPlot>();
-  useEffect(() => {
+  const chart = useRef<uPlot>(null);
+  useMountedEffect(() => {
     const element = container.current!;
     const created = (chart.current = new uPlot(options(element, props), [[]], element));
     const resize = new ResizeObserver(() =>

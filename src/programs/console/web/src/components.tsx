@@ -274,7 +274,7 @@ type DialogProps = { title: string; submit: string; isDangerous?: boolean } & Ch
 /** A modal form. `onClose` receives its fields, or nothing if the user has dismissed it. */
 export function Dialog(props: DialogProps & { onClose(fields?: Partial<Record<string, string>>): void }) {
   const dialog = useRef<HTMLDialogElement>(null);
-  const fields = useRef<Partial<Record<string, string>>>();
+  const fields = useRef<Partial<Record<string, string>>>(undefined);
   const id = useId();
   useEffect(() => dialog.current?.showModal(), []);
   // Closing the element, unlike removing it, returns the focus to the button that has opened it.

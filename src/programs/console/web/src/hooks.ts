@@ -1,6 +1,6 @@
 // Routing, polling and actions.
 
-import { useEffect, useMemo, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { type Parameters, queryString } from "./api";
 
 export interface Route {
@@ -17,8 +17,25 @@ export function navigate(page: string, query: Parameters = {}) {
   location.hash = link(page, query);
 }
 
-export function useEvent(target: EventTarget, name: string, listener: () => void) {
+/**
+ * Like `useEffect`, but cleans up as soon as the component is removed. Preact would wait for the next frame, so a page
+ * would enter the back/forward cache with its listeners and requests still active.
+ */
+export function useMountedEffect(effect: () => () => void, inputs?: unknown[]) {
+  const cleanup = useRef<() => void>(undefined);
+  function cleanUp() {
+    cleanup.current?.();
+    cleanup.current = undefined;
+  }
   useEffect(() => {
+    cleanup.current = effect();
+    return cleanUp;
+  }, inputs);
+  useLayoutEffect(() => cleanUp, []);
+}
+
+export function useEvent(target: EventTarget, name: string, listener: () => void) {
+  useMountedEffect(() => {
     target.addEventListener(name, listener);
     return () => target.removeEventListener(name, listener);
   });
@@ -26,7 +43,7 @@ export function useEvent(target: EventTarget, name: string, listener: () => void
 
 export function useRoute(): Route {
   const [hash, setHash] = useState(location.hash);
-  useEffect(() => {
+  useMountedEffect(() => {
     const update = () => setHash(location.hash);
     addEventListener("hashchange", update);
     update();
@@ -71,7 +88,7 @@ export function useData<T>(
   const [state, setState] = useState<{ key: string; data?: T; error?: string }>({ key });
   const [reloads, setReloads] = useState(0);
   const current = state.key === key ? state : { data: undefined, error: undefined };
-  useEffect(() => {
+  useMountedEffect(() => {
     const controller = new AbortController();
     const { signal } = controller;
     void (async () => {

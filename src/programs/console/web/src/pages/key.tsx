@@ -1,6 +1,6 @@
 // One key: its value, its versions, and an editor.
 
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { call } from "../api";
 import { Card, type Column, Dialog, Facts, Outcome, Page, Preview, Show, Table, Value } from "../components";
 import { deleteDraft, findDraft, putDraft, useDraft } from "../drafts";
@@ -85,7 +85,8 @@ function KeyView({ query: { key = "", at, edit }, session: { user } }: KeyProps)
     if (shouldOpen.current && canEdit) openEditor();
     shouldOpen.current = false;
   }, [latest]);
-  useEffect(() => () => void (findDraft(id)?.isChanged || deleteDraft(id)), []);
+  // The cleanup of `useEffect` would run only after the next page has been rendered with this draft.
+  useLayoutEffect(() => () => void (findDraft(id)?.isChanged || deleteDraft(id)), []);
 
   // After a failure, too, the key is read again, so that the user sees what has changed.
   const write = (value: string | null, expected_commit_ts: number) =>
