@@ -31,10 +31,10 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v4
-      # Temporal's SDK for TypeScript needs a newer Node.js than Debian 12 has.
+      # scripts/setup doesn't install Node.js.
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - name: Prepare
         run: |
           git config --global --add safe.directory "$PWD"

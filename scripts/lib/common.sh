@@ -70,6 +70,17 @@ need() {
   command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
 }
 
+# need_node: exits unless Node.js and npm are installed, and Node.js is recent enough.
+need_node() {
+  local minimum=26 version hint
+  hint="install Node.js $minimum or later, with npm, from https://nodejs.org"
+  need node "$hint"
+  version=$(node --version)
+  version=${version#v}
+  [ "${version%%.*}" -ge "$minimum" ] || fail "Node.js $version is too old: $hint"
+  need npm "$hint"
+}
+
 # wait_until SECONDS WHAT COMMAND...: repeats the command until it succeeds.
 wait_until() {
   local until=$((SECONDS + $1)) what=$2
