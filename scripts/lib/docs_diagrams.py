@@ -18,7 +18,7 @@ from docs_pages import ROOT, read
 
 DIRECTORY = ROOT / "docs/architecture/diagrams"
 CONFIG = DIRECTORY / "config.json"
-RENDERER = "@mermaid-js/mermaid-cli@11.17.1"
+RENDERER = "@mermaid-js/mermaid-cli@12.2.0"
 
 
 def stamp(source):
