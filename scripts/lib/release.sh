@@ -106,5 +106,5 @@ provide_python_tools() {
   python_tools=$dist/tools/bin
   [ -x "$python_tools/pip" ] || python3 -m venv "$dist/tools"
   "$python_tools/pip" install --quiet --disable-pip-version-check \
-    maturin==1.17.1 wheel==0.48.0 'cyclonedx-python-lib[json-validation]==11.14.0'
+    maturin==1.17.3 wheel==0.48.0 'cyclonedx-python-lib[json-validation]==11.14.0'
 }
