@@ -31,6 +31,14 @@ impl ByteSemaphore {
             .await
             .expect("the semaphore is never closed")
     }
+
+    /// Like [`acquire`](Self::acquire), but returns `None` instead of waiting.
+    pub fn try_acquire(&self, size_bytes: u64) -> Option<BytePermit> {
+        let wanted_kib = kib(size_bytes).min(self.capacity_kib);
+        Arc::clone(&self.free_kib)
+            .try_acquire_many_owned(wanted_kib)
+            .ok()
+    }
 }
 
 fn kib(bytes: u64) -> u32 {

@@ -39,8 +39,9 @@
 //! - A `text` index also has *segments*: immutable parts of its inverted index. Each batch writes one, and may merge others.
 //! - The *expiry list* contains the indexed rows that have an expiry, sorted by this time.
 //!
-//! A batch has two kinds of size limits:
+//! A batch has three kinds of size limits:
 //!
+//! - The *small* limits interrupt it until the projector has the memory for more ([`needs_to_grow`](ProjectionBatch::needs_to_grow)).
 //! - The *soft* limits end a batch between two transactions ([`is_full`](ProjectionBatch::is_full)). They are higher for
 //!   a `text` index, and for a *coalescing* batch: one in which the same rows change repeatedly. Only the last state of
 //!   each row is written, so a longer batch saves writes.
@@ -80,6 +81,11 @@ impl BatchSize {
     }
 }
 
+/// The limits of a batch that is [kept small](ProjectionBatch::keep_small).
+const SMALL_LIMITS: BatchSize = BatchSize {
+    writes: 256,
+    bytes: 64 * 1024,
+};
 /// The usual soft limits. Larger transactions would not be faster.
 const SOFT_LIMITS: BatchSize = BatchSize {
     writes: 4_000,
@@ -122,6 +128,7 @@ pub struct ProjectionBatch {
     added_changes: usize,
     /// How often the size limits are halved.
     halvings: u32,
+    is_kept_small: bool,
     /// The changes of the current transaction that are not in `combined` yet.
     staged: StagedChanges,
 }
@@ -152,6 +159,7 @@ impl ProjectionBatch {
             letter_bytes: 0,
             added_changes: 0,
             halvings: 0,
+            is_kept_small: false,
             staged: StagedChanges::default(),
         }
     }
@@ -159,6 +167,26 @@ impl ProjectionBatch {
     /// Halves the size limits of this batch `times` times, but at most six times.
     pub fn halve_limits(&mut self, times: u32) {
         self.halvings = times.min(MAX_HALVINGS);
+    }
+
+    /// Makes staging stop whenever the batch [needs to grow](Self::needs_to_grow).
+    pub fn keep_small(&mut self) {
+        self.is_kept_small = true;
+    }
+
+    /// Whether the batch has passed the small limits, and stages nothing until [`let_grow`](Self::let_grow) is called.
+    pub fn needs_to_grow(&self) -> bool {
+        self.is_kept_small && self.size_with_staged().exceeds(SMALL_LIMITS)
+    }
+
+    /// Removes the small limits.
+    pub fn let_grow(&mut self) {
+        self.is_kept_small = false;
+    }
+
+    /// Forgets the staged changes, which must then be staged again.
+    pub fn discard_staged(&mut self) {
+        self.staged = StagedChanges::default();
     }
 
     /// Provides deltas for the next row or transaction, by user key, so that the batch needn't compute them. They must
@@ -191,13 +219,13 @@ impl ProjectionBatch {
     /// `Invalid` if a change lacks the row's previous value. All staged changes are then discarded.
     pub fn stage_until_full(&mut self, changes: &[Change]) -> Result<()> {
         for change in changes {
-            if !self.has_capacity() {
+            if !self.has_capacity() || self.needs_to_grow() {
                 break;
             }
             let before = match previous_value(change) {
                 Ok(before) => before,
                 Err(error) => {
-                    self.staged = StagedChanges::default();
+                    self.discard_staged();
                     return Err(error);
                 }
             };
@@ -221,13 +249,18 @@ impl ProjectionBatch {
         if self.is_halted() || self.staged.halted_by.is_some() {
             return false;
         }
+        !self
+            .size_with_staged()
+            .exceeds(HARD_LIMITS.halved(self.halvings))
+    }
+
+    fn size_with_staged(&self) -> BatchSize {
         let staged_writes = self.staged.max_writes + self.staged.expiries.write_count();
         let staged_bytes = self.staged.size_bytes + self.staged.expiries.size_bytes;
-        let size = BatchSize {
+        BatchSize {
             writes: self.max_writes() + staged_writes,
             bytes: self.size_bytes() + staged_bytes,
-        };
-        !size.exceeds(HARD_LIMITS.halved(self.halvings))
+        }
     }
 
     /// Returns the position of the current transaction's first change that is neither written nor staged.
@@ -552,7 +585,7 @@ impl ProjectionBatch {
             };
         }
         if self.is_halted() {
-            self.staged = StagedChanges::default();
+            self.discard_staged();
         }
     }
 

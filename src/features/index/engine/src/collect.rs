@@ -16,6 +16,9 @@
 //! A transaction that doesn't even fit into an empty batch is written in *parts*, one in each batch. The cursor
 //! stays before it until the last part, and the checkpoint counts the changes that are done, which `unstaged` skips.
 //!
+//! Only a few projectors of a node have a large batch at a time. A batch therefore starts *small*, and needs a [`Turn`] to
+//! grow. An index with few changes never waits for one.
+//!
 //! An index *halts* at a row that it can't index, if its definition says so. Its *watermark* is the timestamp up to
 //! which it is complete.
 
@@ -26,8 +29,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::extraction::DistributedExtraction;
-use crate::feed::ProjectorStream;
 use crate::store::{IndexStore, MAX_INLINE_BYTES};
+use crate::stream::ProjectorStream;
+use crate::turns::{Turn, Turns};
 use kvorum_changelog::CursorState;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_index_core::{IndexCheckpoint, ProjectionBatch};
@@ -59,6 +63,9 @@ pub(super) struct BatchCollector<'a> {
     pub target: watch::Receiver<Timestamp>,
     /// The time until which to wait for more events.
     pub until: Instant,
+    pub large_batches: &'a Turns,
+    /// Set once the batch may be large. It must be kept until the batch has been written.
+    pub turn: Option<Turn>,
 }
 
 impl BatchCollector<'_> {
@@ -70,6 +77,7 @@ impl BatchCollector<'_> {
         first: Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> Result<Option<Arc<Delivery>>> {
+        batch.keep_small();
         let mut next = Some(first);
         let mut last_added = None;
         let mut pending = None;
@@ -104,7 +112,7 @@ impl BatchCollector<'_> {
     }
 
     /// Waits for the next event until the time limit. Returns `None` earlier if a caller waits for a
-    /// timestamp that the batch has reached.
+    /// timestamp that the batch has reached, or if another projector waits for the batch's turn.
     async fn wait_for_next(
         &mut self,
         batch: &ProjectionBatch,
@@ -123,8 +131,15 @@ impl BatchCollector<'_> {
                 return None;
             }
             stream.request_progress(target);
+            let turn_wanted = async {
+                match &self.turn {
+                    Some(turn) => turn.wanted().await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 delivery = stream.next() => return delivery.ok(),
+                () = turn_wanted => return None,
                 changed = self.target.changed() => changed.ok()?,
                 () = sleep_until(until) => {}
             }
@@ -133,7 +148,7 @@ impl BatchCollector<'_> {
 
     /// Adds as much of an event as fits.
     async fn add_to_batch(
-        &self,
+        &mut self,
         batch: &mut ProjectionBatch,
         delivery: &Delivery,
     ) -> Result<EventFit> {
@@ -149,6 +164,7 @@ impl BatchCollector<'_> {
                         batch.add_row(&row.key, value, row.record.expiry, at)
                     })
                     .await;
+                self.let_grow(batch).await;
             }
             ChangeEvent::Changes(changes) => {
                 // A small transaction that has all previous values is staged right here.
@@ -158,6 +174,7 @@ impl BatchCollector<'_> {
                     .any(|change| change.before == BeforeImage::TooLarge);
                 if changes.size_bytes() <= MAX_INLINE_BYTES && !lacks_values {
                     batch.stage_until_full(unstaged(batch, changes))?;
+                    self.let_grow(batch).await;
                 }
                 if !unstaged(batch, changes).is_empty() {
                     // Boxed, because this future is large and rarely needed.
@@ -171,7 +188,11 @@ impl BatchCollector<'_> {
     }
 
     /// Stages the remaining changes of a transaction as far as the batch has room, and adds them unless they are deferred.
-    async fn add_large(&self, batch: &mut ProjectionBatch, changes: &Changes) -> Result<EventFit> {
+    async fn add_large(
+        &mut self,
+        batch: &mut ProjectionBatch,
+        changes: &Changes,
+    ) -> Result<EventFit> {
         while batch.has_capacity() && !unstaged(batch, changes).is_empty() {
             let loaded = self
                 .load_first(changes.commit_ts, unstaged(batch, changes))
@@ -180,6 +201,8 @@ impl BatchCollector<'_> {
             self.store
                 .parse(size_bytes, || batch.stage_until_full(&loaded))
                 .await?;
+            drop(loaded);
+            self.let_grow(batch).await;
         }
 
         let rest = unstaged(batch, changes);
@@ -206,6 +229,19 @@ impl BatchCollector<'_> {
         let now = self.client.timestamp().await?;
         batch.add_staged_part(changes.commit_ts, now);
         Ok(EventFit::Part)
+    }
+
+    /// Takes a turn if the batch needs one. While it waits, the batch has no staged changes, because a single one can be large.
+    async fn let_grow(&mut self, batch: &mut ProjectionBatch) {
+        if !batch.needs_to_grow() {
+            return;
+        }
+        self.turn = self.large_batches.try_take();
+        if self.turn.is_none() {
+            batch.discard_staged();
+            self.turn = Some(Box::pin(self.large_batches.take()).await);
+        }
+        batch.let_grow();
     }
 
     /// Returns the first changes, of about [`LOADED_BYTES`]. Events omit previous values that are too large,

@@ -22,8 +22,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::feed::{ProjectorStream, event_bytes};
+use crate::feed::event_bytes;
 use crate::store::IndexStore;
+use crate::stream::ProjectorStream;
 use kvorum_client::{ChangeEvent, Delivery};
 use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, text_format};
 use kvorum_memory::ComputeLimiter;

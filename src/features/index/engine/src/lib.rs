@@ -14,6 +14,8 @@
 //! | `catalogue` | the list of indexes and their versions, in the system shard |
 //! | `projectors` | starting and stopping the projectors of the shards that this node leads |
 //! | `feed` | subscriptions to changes, each shared by several projectors |
+//! | `stream` | the events for one projector |
+//! | `turns` | limiting how many projectors use much memory at a time |
 //! | `extraction` | computing index rows on several nodes |
 //! | `collect` | combining changes into one batch of a projector |
 //! | `projector` | keeping one version of an index up to date |
@@ -40,6 +42,8 @@ mod query;
 mod search;
 mod service;
 mod store;
+mod stream;
+mod turns;
 mod unique;
 mod wire;
 

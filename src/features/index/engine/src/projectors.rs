@@ -18,6 +18,7 @@ use crate::feed::{ChangeFeeds, raise};
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
 use crate::query::VersionReader;
 use crate::store::IndexStore;
+use crate::turns::Turns;
 use crate::unique::UniqueIndexBuilder;
 use crate::wire;
 use kvorum_client::Client;
@@ -25,6 +26,7 @@ use kvorum_index_core::{IndexDefinition, IndexKind, IndexVersionId, checkpoint_k
 use kvorum_member::FeatureContext;
 use kvorum_member::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_member::measurements::{LagSource, now_unix_ms};
+use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
@@ -37,6 +39,12 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 const LAG_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_COMMANDS: usize = 16;
+/// A node has one turn for each such part of its memory limit. A large batch usually needs up to 10 MiB until it is committed,
+/// and a subscription about 4 MiB.
+const LIMIT_BYTES_PER_LARGE_BATCH: usize = 128 << 20;
+const LIMIT_BYTES_PER_SUBSCRIPTION: usize = 64 << 20;
+/// The batches of all feeds may use one such part of the limit.
+const FEED_PARTS: usize = 32;
 
 struct ProjectorHandle {
     definition: IndexDefinition,
@@ -58,17 +66,24 @@ pub struct Projectors {
     store: IndexStore,
     running: LeaderTasks<IndexVersionId, ProjectorHandle>,
     feeds: Arc<ChangeFeeds>,
+    large_batches: Turns,
     clearing: LeaderTasks<IndexVersionId, ()>,
 }
 
 impl Projectors {
     pub fn new(node: Arc<FeatureContext>, store: IndexStore) -> Self {
-        let feeds = Arc::new(ChangeFeeds::new(node.memory.connection_account()));
+        let limit_bytes = MemoryBudget::new(node.config.memory_mib).limit_bytes;
+        let feeds = Arc::new(ChangeFeeds::new(
+            node.memory.connection_account(),
+            limit_bytes / LIMIT_BYTES_PER_SUBSCRIPTION,
+            limit_bytes / FEED_PARTS,
+        ));
         Self {
             node,
             store,
             running: LeaderTasks::default(),
             feeds,
+            large_batches: Turns::new(limit_bytes / LIMIT_BYTES_PER_LARGE_BATCH),
             clearing: LeaderTasks::default(),
         }
     }
@@ -255,6 +270,7 @@ impl Projectors {
             store: self.store.clone(),
             client: client.clone(),
             feeds: self.feeds.clone(),
+            large_batches: self.large_batches.clone(),
             definition: definition.clone(),
             target: target_receiver,
             status: status_sender,

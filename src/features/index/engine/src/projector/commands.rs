@@ -88,7 +88,7 @@ impl Projector {
         let mut resumed = current.checkpoint.clone();
         resumed.resume(resume.skip_row);
         let batch = ProjectionBatch::new(self.definition.clone(), resumed);
-        self.write(current, batch).await
+        self.write(current, batch, None).await
     }
 
     /// Retries the [bare](kvorum_index_core::IndexCheckpoint::bare_letters_from) dead letters. Returns false if that is
@@ -107,7 +107,7 @@ impl Projector {
         }
         let mut batch = self.new_batch(current);
         batch.end_bare_letters();
-        self.write(current, batch).await?;
+        self.write(current, batch, None).await?;
         Ok(true)
     }
 
@@ -168,12 +168,12 @@ impl Projector {
             self.store.parse(size_bytes, retry).await;
 
             if batch.is_full() {
-                self.write(current, batch).await?;
+                self.write(current, batch, None).await?;
                 batch = self.new_batch(current);
             }
         }
         if !batch.is_empty() {
-            self.write(current, batch).await?;
+            self.write(current, batch, None).await?;
         }
         Ok(())
     }

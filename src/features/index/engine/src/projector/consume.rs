@@ -16,7 +16,8 @@ use super::checkpoint::CurrentCheckpoint;
 use super::{Projector, StopReason};
 use crate::collect::BatchCollector;
 use crate::extraction::DistributedExtraction;
-use crate::feed::ProjectorStream;
+use crate::stream::ProjectorStream;
+use crate::turns::Turn;
 use kvorum_changelog::Cursor;
 use kvorum_client::{Delivery, Since};
 use kvorum_index_core::{IndexCheckpoint, IndexState, ProjectionBatch};
@@ -69,18 +70,26 @@ impl Projector {
                 previous: &current.checkpoint,
                 target: self.target.clone(),
                 until: collect_until,
+                large_batches: &self.large_batches,
+                turn: None,
             };
             left_over = collector.collect(&mut batch, first, &mut stream).await?;
+            let turn = collector.turn;
             collect_until = Instant::now() + batch_wait(&current.checkpoint, batch.checkpoint());
 
-            self.apply_batch(&mut current, batch).await?;
+            self.apply_batch(&mut current, batch, turn).await?;
         }
     }
 
     fn subscribe(&self, checkpoint: &IndexCheckpoint) -> Result<ProjectorStream> {
         let since = Since::Cursor(Cursor::decode(&checkpoint.cursor)?);
         let prefix = self.definition.spec().prefix.clone();
-        ProjectorStream::new(self.client.clone(), self.feeds.clone(), prefix, since)
+        Ok(ProjectorStream::new(
+            self.client.clone(),
+            self.feeds.clone(),
+            prefix,
+            since,
+        ))
     }
 
     /// Asks the stream to report its progress up to the timestamp that callers wait for.
@@ -120,6 +129,7 @@ impl Projector {
         &mut self,
         current: &mut CurrentCheckpoint,
         batch: ProjectionBatch,
+        turn: Option<Turn>,
     ) -> Result<(), StopReason> {
         if may_skip_write(current, &batch) {
             current.checkpoint = batch.checkpoint().clone();
@@ -128,7 +138,7 @@ impl Projector {
         }
 
         let was_ready = current.checkpoint.state == IndexState::Ready;
-        self.write(current, batch).await?;
+        self.write(current, batch, turn).await?;
         self.update_protection(&current.stored).await?;
 
         match current.checkpoint.state {

@@ -3,7 +3,7 @@
 //! An index is a read model in the sense of [CQRS], and is updated asynchronously. A query can wait until the
 //! index has reached a timestamp, and thus see the caller's own writes.
 //!
-//! It receives the changes of the indexed rows from a [`ProjectorStream`], and combines several changes into
+//! It receives the changes of the indexed rows from a [`ProjectorStream`](crate::stream::ProjectorStream), and combines several changes into
 //! one [`ProjectionBatch`]. One transaction then writes the resulting changes of the index, and a checkpoint
 //! with the position in the changelog:
 //!
@@ -45,6 +45,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::feed::ChangeFeeds;
 use crate::store::IndexStore;
+use crate::turns::Turns;
 use crate::wire;
 use checkpoint::CurrentCheckpoint;
 use kvorum_changelog::{Cursor, CursorState};
@@ -100,6 +101,8 @@ pub struct Projector {
     pub client: Client,
     /// The subscriptions that the projectors of this node share.
     pub feeds: Arc<ChangeFeeds>,
+    /// The turns for the large batches of all projectors of this node.
+    pub large_batches: Turns,
     pub definition: IndexDefinition,
     /// The highest timestamp that the index should reach, because a caller waits for it.
     pub target: watch::Receiver<Timestamp>,

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::checkpoint::CurrentCheckpoint;
 use super::{Projector, StopReason, WRITE_TIMEOUT};
+use crate::turns::Turn;
 use kvorum_index_core::{IndexCheckpoint, IndexKind, ProjectionBatch};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
@@ -26,6 +27,8 @@ const MAX_START_AGE: Duration = Duration::from_secs(30);
 const RECENT_START_AGE: Duration = Duration::from_secs(1);
 /// The number of rows per read in the search for the next expiry.
 const EXPIRY_PAGE_ROWS: usize = 256;
+/// A batch that reads more rows of segments is large, however few changes it has.
+const MAX_SMALL_MERGE_ROWS: usize = 32;
 
 impl Projector {
     /// Returns an empty batch that continues at `current`.
@@ -34,19 +37,23 @@ impl Projector {
     }
 
     /// Commits a batch, and makes its checkpoint the current one. Fails if the stored checkpoint is no longer `current`.
+    /// `turn` is that of a large batch, and ends with the commit.
     pub(super) async fn write(
         &self,
         current: &mut CurrentCheckpoint,
         batch: ProjectionBatch,
+        mut turn: Option<Turn>,
     ) -> Result<(), StopReason> {
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let mut deadline = Instant::now() + WRITE_TIMEOUT;
         // On a full disk, a built index still follows the deletions, but the initial scan must wait.
         if current.checkpoint.is_scanning() {
             self.check_space().await?;
         }
 
         let start = self.start_timestamp(current, deadline).await?;
-        let (writes, checkpoint) = self.compute_writes(batch, start, deadline).await?;
+        let (writes, checkpoint) = self
+            .compute_writes(batch, start, &mut turn, &mut deadline)
+            .await?;
         let mut reads = vec![self.checkpoint_key()];
         if bugs::on(Bug::IndexIgnoresCheckpoint) {
             reads.clear();
@@ -100,23 +107,29 @@ impl Projector {
         }
     }
 
-    /// Reads the index rows that a batch depends on, and returns its writes and its checkpoint.
+    /// Reads the index rows that a batch depends on, and returns its writes and its checkpoint. Takes a turn if these rows
+    /// are many, and then moves the deadline.
     async fn compute_writes(
         &self,
         mut batch: ProjectionBatch,
         start: Timestamp,
-        deadline: Instant,
+        turn: &mut Option<Turn>,
+        deadline: &mut Instant,
     ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
-        self.find_next_expiry(&mut batch, start, deadline).await?;
+        self.find_next_expiry(&mut batch, start, *deadline).await?;
         let needed_keys = batch.needed_keys()?;
-        let mut stored = self.store.values(&needed_keys, start, deadline).await?;
+        let mut stored = self.store.values(&needed_keys, start, *deadline).await?;
         if self.definition.spec().kind != IndexKind::Text {
             return batch.into_writes(&stored);
         }
 
         // The rows of a text index name the segments that the batch changes. Merging these takes long.
         let segment_keys = batch.segment_keys(&stored)?;
-        stored.extend(self.store.values(&segment_keys, start, deadline).await?);
+        if segment_keys.len() > MAX_SMALL_MERGE_ROWS && turn.is_none() {
+            *turn = Some(self.large_batches.take().await);
+            *deadline = Instant::now() + WRITE_TIMEOUT;
+        }
+        stored.extend(self.store.values(&segment_keys, start, *deadline).await?);
         let stored_bytes: usize = stored.values().map(Bytes::len).sum();
         let size_bytes = batch.size_bytes() + stored_bytes;
         self.store
