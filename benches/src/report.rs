@@ -261,7 +261,7 @@ impl Results {
 
     fn table(&self) -> String {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+        table.load_style(presets::ASCII_MARKDOWN).set_header([
             "op",
             "clients",
             "system",
@@ -302,7 +302,7 @@ impl Results {
 
     fn costs_table(&self) -> Option<String> {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+        table.load_style(presets::ASCII_MARKDOWN).set_header([
             "op",
             "clients",
             "system",

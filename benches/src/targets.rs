@@ -549,7 +549,7 @@ fn rounds<'a>(results: &'a Results, system: &str, load: &Load) -> &'a [RoundStat
 pub fn table(targets: &[Target]) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::ASCII_MARKDOWN)
+        .load_style(presets::ASCII_MARKDOWN)
         .set_header(["", "target", "measured", "rounds", "met"]);
     for target in targets {
         let met = match target.is_met() {

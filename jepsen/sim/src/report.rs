@@ -34,7 +34,7 @@ fn zeros<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
 pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table
-        .load_preset(presets::ASCII_MARKDOWN)
+        .load_style(presets::ASCII_MARKDOWN)
         .set_header(header.to_vec());
     table
 }

@@ -25,7 +25,7 @@ pub(super) async fn test_bugs(
     let cases = parse_bugs(names)?;
     let home = directory(args, "bugs")?;
     let mut table = Table::new();
-    table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
+    table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header([
         "bug",
         "workload",

@@ -593,7 +593,7 @@ fn label(valid: Validity) -> &'static str {
 
 fn table(done: &[RunResults]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
+    table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header([
         "workload",
         "verdict",

@@ -7,7 +7,6 @@
 //! - `cluster-time-ahead`: the cluster has adopted the time of a minority of wrong clocks. Timers would fire early.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use kvorum_health::ProblemKind;
@@ -71,7 +70,7 @@ impl ReplicaMonitor {
         cluster: &TestCluster,
         interval: Duration,
         clock_faults: &ClockFaults,
-    ) -> Infallible {
+    ) -> ! {
         let began = Instant::now();
         loop {
             let sample = cluster.statuses().await;

@@ -19,7 +19,6 @@
 //!
 //! Nor does readiness promise that a key is not locked. So the probes avoid the ranges that the workload locks.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -85,9 +84,9 @@ impl ReadinessMonitor {
 
     /// Probes the nodes until the future is dropped. Reports each node at most once. `pause` is the time to wait
     /// after all probes have succeeded. Without it, no probes are sent.
-    pub async fn watch(&self, cluster: &TestCluster, pause: Option<Duration>) -> Infallible {
+    pub async fn watch(&self, cluster: &TestCluster, pause: Option<Duration>) -> ! {
         let Some(pause) = pause else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node, pause))))
             .await
@@ -107,7 +106,7 @@ impl ReadinessMonitor {
         self.found.into_inner()
     }
 
-    async fn watch_node(&self, cluster: &TestCluster, node: usize, pause: Duration) -> Infallible {
+    async fn watch_node(&self, cluster: &TestCluster, node: usize, pause: Duration) -> ! {
         loop {
             let from_s = self.began.elapsed().as_secs_f64();
             if let Some(failures) = check(
@@ -128,7 +127,7 @@ impl ReadinessMonitor {
                 self.found
                     .lock()
                     .push(super::finding(FALSE_READINESS, text));
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             sleep(STATUS_INTERVAL).await;
         }

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::hosts::{HarnessError, IoContext, Result, TestCluster, run_program};
 use crate::workload::{RequestOutcome, WorkloadRequest};
 
-const SDK: &str = "temporalio==1.38.0";
+const SDK: &str = "temporalio==1.39.0";
 
 /// The requests that wait for a response, by their IDs.
 type PendingRequests = Arc<Mutex<HashMap<u64, oneshot::Sender<SdkOutcome>>>>;

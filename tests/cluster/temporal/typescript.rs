@@ -38,7 +38,7 @@ fn install() -> PathBuf {
         installed
             .as_ref()
             .is_ok_and(|output| output.status.success()),
-        "the packages can't be installed into {}: the test needs Node.js 20.3 or later, and the npm registry or a \
+        "the packages can't be installed into {}: the test needs Node.js 26 or later, and the npm registry or a \
          mirror of it.\n{installed:?}",
         project.display()
     );

@@ -104,6 +104,7 @@ pub fn declaration(mut item: Item) -> String {
     let is_one_line = matches!(item, Item::Impl(_) | Item::Fn(_));
     let text = prettyplease::unparse(&syn::File {
         shebang: None,
+        frontmatter: None,
         attrs: Vec::new(),
         items: vec![item],
     });

@@ -109,7 +109,7 @@ impl WorkspaceItems {
                     };
                     let paths = own
                         .into_iter()
-                        .chain(block.trait_.as_ref().map(|(_, path, _)| path));
+                        .chain(block.trait_.as_ref().map(|(path, _)| path));
                     // Protobuf messages, such as `v1::Error`, can have the names of exported types.
                     for path in paths.filter(|path| path.segments[0].ident != "v1") {
                         let name = path.segments.last().expect("a name").ident.to_string();

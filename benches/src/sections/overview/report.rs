@@ -147,9 +147,7 @@ impl OverviewTable {
         let header = ["op", "clients", "system"]
             .into_iter()
             .chain(COLUMNS.map(|column| column.1));
-        table
-            .load_preset(presets::ASCII_MARKDOWN)
-            .set_header(header);
+        table.load_style(presets::ASCII_MARKDOWN).set_header(header);
         for (row, medians) in self.medians() {
             let names = [
                 row.load.name().to_owned(),

@@ -190,7 +190,7 @@ impl ClosedTimestamps {
     pub fn begin_update(&self) -> bool {
         // Count down. This fails at zero.
         self.wanted_updates
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             })
             .is_ok()

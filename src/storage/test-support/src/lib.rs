@@ -83,9 +83,10 @@ impl Engines {
 /// Returns the directory of the programs that cargo has built, such as `target/debug`.
 pub fn build_dir() -> std::path::PathBuf {
     let test_program = std::env::current_exe().expect("this program's path");
+    // A test program is in `build/PACKAGE/HASH/out`.
     test_program
         .ancestors()
-        .nth(2)
+        .nth(5)
         .expect("test programs are in a subdirectory")
         .to_owned()
 }

@@ -72,7 +72,7 @@ impl Projection for Sum {
         if let Some(client) = &self.client
             && self
                 .conflicts
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1))
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1))
                 .is_ok()
         {
             client.add("view/sum", 1).await?;

@@ -35,8 +35,6 @@ const CHECKSUM_BYTES: usize = 16;
 /// To decide about compression, [`SAMPLE_BYTES`] of the content are compressed at this interval.
 const SAMPLE_INTERVAL_BYTES: usize = 1024 * 1024;
 const SAMPLE_BYTES: usize = 32 * 1024;
-/// LZ4 can't compress data by more than this factor.
-const MAX_COMPRESSION: usize = 255;
 
 /// The key with which backups are encrypted.
 #[derive(Clone)]
@@ -107,7 +105,7 @@ pub(crate) fn finish(
     key: Option<&EncryptionKey>,
 ) -> Result<Bytes> {
     if is_compressible(&file[CONTENT_OFFSET..]) {
-        let compressed = lz4_flex::compress_prepend_size(&file[CONTENT_OFFSET..]);
+        let compressed = lz4_flex::block::compress_prepend_size(&file[CONTENT_OFFSET..]);
         file.truncate(BODY_OFFSET);
         file.put_u8(LZ4);
         file.put_slice(&compressed);
@@ -136,7 +134,9 @@ fn is_compressible(content: &[u8]) -> bool {
         .chunks(SAMPLE_BYTES)
         .step_by(SAMPLE_INTERVAL_BYTES / SAMPLE_BYTES);
     let sampled_bytes: usize = samples.clone().map(<[u8]>::len).sum();
-    let compressed_bytes: usize = samples.map(|sample| lz4_flex::compress(sample).len()).sum();
+    let compressed_bytes: usize = samples
+        .map(|sample| lz4_flex::block::compress(sample).len())
+        .sum();
     compressed_bytes * 10 < sampled_bytes * 9
 }
 
@@ -225,12 +225,8 @@ pub(crate) fn decrypt(
 }
 
 pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>> {
-    let (size_bytes, block) = lz4_flex::block::uncompressed_size(body).map_err(damaged)?;
-    // Check the size before it is allocated.
-    if size_bytes > block.len().saturating_mul(MAX_COMPRESSION) {
-        return Err(damaged("its size field is wrong"));
-    }
-    lz4_flex::decompress(block, size_bytes).map_err(damaged)
+    // The library checks the size field before it allocates this size.
+    lz4_flex::block::decompress_size_prepended(body).map_err(damaged)
 }
 
 pub fn damaged(reason: impl std::fmt::Display) -> Error {
@@ -293,7 +289,7 @@ mod tests {
     fn files_of_development_builds_are_refused() {
         let signed = [
             &b"KVBK\x01\x00"[..],
-            &lz4_flex::compress_prepend_size(b"content"),
+            &lz4_flex::block::compress_prepend_size(b"content"),
         ]
         .concat();
         let error = unseal(

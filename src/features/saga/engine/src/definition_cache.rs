@@ -96,7 +96,7 @@ struct CachedVersions {
 
 impl Default for CachedVersions {
     fn default() -> Self {
-        let recent = Cache::with_weighter(MAX_CACHED, MAX_CACHED_BYTES as u64, DefinitionWeighter);
+        let recent = Cache::with_weighter(MAX_CACHED_BYTES as u64, DefinitionWeighter);
         Self {
             shared: HashMap::new(),
             max_shared: 0,

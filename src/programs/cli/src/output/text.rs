@@ -75,7 +75,7 @@ pub fn table(header: &[&str]) -> Table {
     let mut table = Table(Default::default());
     table
         .0
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(header.iter().copied());
     table

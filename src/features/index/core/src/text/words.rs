@@ -35,7 +35,7 @@ const LIBRARIES: [(&str, &str); 4] = [
     ("bitpacking", "0.9"),
     ("icu_normalizer", "2.4"),
     ("icu_properties", "2.4"),
-    ("unicode-segmentation", "1.13"),
+    ("unicode-segmentation", "1.14"),
 ];
 const STEMMING_LIBRARY: (&str, &str) = ("frostem", "3.20261223");
 

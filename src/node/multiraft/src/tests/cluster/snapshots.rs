@@ -24,7 +24,7 @@ impl Recorder for SentBytes {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         match key.name() {
-            "kvorum_snapshot_sent_bytes_total" => Counter::from_arc(Arc::clone(&self.0)),
+            "kvorum_snapshot_sent_bytes_total" => Counter::from_arc(self.0.clone()),
             _ => Counter::noop(),
         }
     }
