@@ -5,7 +5,7 @@ use futures::future::join_all;
 use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{SECOND, Scenario, run_with_tick};
+use crate::support::{SECOND, Scenario, run, run_with_tick};
 
 const SUBSCRIBERS: u64 = 10;
 const PUTS: u64 = 300;
@@ -58,5 +58,32 @@ fn writes_of_other_keys_cause_few_reads_of_the_changelog_and_delay_no_change() {
                 received - written
             );
         }
+    });
+}
+
+#[test]
+#[ignore = "slow: run scripts/test --all"]
+fn an_idle_subscription_of_many_shards_sends_few_requests() {
+    run(|| async {
+        const SHARDS: u32 = 300;
+        const SECONDS: u32 = 9;
+        let key = |number| format!("watched/{number:03}");
+        let split_keys = (1..SHARDS).map(|number| key(number).into()).collect();
+        let cluster = Scenario::start_with_split_keys(1, split_keys).await;
+        cluster.pause_placement().await;
+        let client = cluster.client().await;
+        let since = client.timestamp().await.expect("a timestamp");
+
+        let write = async {
+            sleep(3 * SECOND).await;
+            cluster.machines[0].take_work();
+            sleep(SECONDS * SECOND).await;
+            let requests = cluster.machines[0].take_work()["changelog_requests"];
+            assert!(requests < 250 * u64::from(SECONDS), "{requests} requests");
+            client.put(key(SHARDS / 2), "1").await.expect("written");
+            Instant::now()
+        };
+        let (received, written) = tokio::join!(receive(&client, "watched/".into(), since), write);
+        assert!(received <= written + SECOND, "{:?}", received - written);
     });
 }

@@ -377,9 +377,9 @@ pub struct ReadRouting<'a> {
     pub prefer: Option<NodeId>,
     /// Collects lines of text that explain which nodes were contacted, and why.
     pub route: Option<&'a Mutex<Vec<String>>>,
-    /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
+    /// How long the node may wait for an event before it replies. The latency then says nothing about the speed
     /// of the node.
-    pub is_long_poll: bool,
+    pub long_poll: Option<Duration>,
     /// Whether the timestamp in the reply is new, that is, issued after the request was sent.
     pub is_latest: bool,
     /// Whether the read also returns the keys of an unfinished restore.

@@ -127,7 +127,7 @@ impl Connection {
             policy: self.policy,
             prefer: None,
             route: None,
-            is_long_poll: false,
+            long_poll: None,
             is_latest: false,
             includes_offline: self.includes_offline,
         }
@@ -224,7 +224,7 @@ impl ConnectionState {
             };
             // The load balancer may ask for a copy of the read to go to an ejected node, to see whether it has recovered.
             if let Some(probe) = &chosen.probe {
-                let can_be_copied = read.is_some_and(|routing| !routing.is_long_poll);
+                let can_be_copied = read.is_some_and(|routing| routing.long_poll.is_none());
                 self.send_probe(probe, &|header| {
                     if can_be_copied {
                         build(header, probe).ok()
@@ -238,7 +238,10 @@ impl ConnectionState {
             // Reads and single writes leave time for another attempt at another node.
             let soft_deadline = match kind {
                 RequestKind::LatestRead | RequestKind::OtherReplicaRead => {
-                    attempt_until(now, attempts_made, until)
+                    let wait = read
+                        .and_then(|routing| routing.long_poll)
+                        .unwrap_or_default();
+                    attempt_until(now, attempts_made, until).max(until.min(now + wait * 3 / 2))
                 }
                 RequestKind::Write => until.min(now + write_limit),
                 RequestKind::Commit | RequestKind::WithoutId => until,
@@ -272,7 +275,7 @@ impl ConnectionState {
                 }
                 (None, _) => self.call(&target, request, limit).await,
                 // A long poll is neither timed nor copied to other nodes.
-                (Some(routing), _) if routing.is_long_poll => {
+                (Some(routing), _) if routing.long_poll.is_some() => {
                     self.call(&target, request, limit).await
                 }
                 (Some(_), None) => self.call_tracked(&target, request, limit).await,

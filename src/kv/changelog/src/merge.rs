@@ -333,9 +333,9 @@ impl ChangelogMerger {
     /// [`next_requests`](Self::next_requests) applies to each part.
     fn merge_ranges(&mut self) {
         self.ranges.dedup_by(|right, left| {
-            let touch = left.range.end.as_ref() == Some(&right.range.start);
             let alike = left.position == right.position && left.epoch == right.epoch;
-            let join = touch && alike && left.buffered == 0 && right.buffered == 0;
+            let is_empty = left.buffered == 0 && right.buffered == 0;
+            let join = alike && is_empty && left.range.end.as_ref() == Some(&right.range.start);
             if join {
                 left.range.end = right.range.end.take();
             }

@@ -4,6 +4,7 @@
 //! `kvorum_changelog::ChangelogMerger`. `consumer` stores cursors in the cluster under a name.
 
 mod consumer;
+mod long_polls;
 mod subscriber;
 
 use std::collections::VecDeque;

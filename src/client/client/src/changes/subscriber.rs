@@ -29,17 +29,16 @@
 //! The application can *request progress* up to a timestamp, which is then the `progress_target`. It wants to learn
 //! soon that it has all changes up to there, so the task starts a round without waiting for its long polls.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::StreamExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::long_polls::LongPolls;
 use super::{ChangeEvent, Delivery, Oversized, Since};
 use crate::{Client, ScanOptions};
 use kvorum_changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, Cursor, CursorState};
@@ -61,9 +60,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(2);
 const ROUND_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
 /// The pauses while no shard can make progress because of locks. Most locks are released within milliseconds.
 const LOCKED_BACKOFF: Backoff = Backoff::from_millis(2, 100);
-/// How long a replica waits for changes before it replies that there are none. This determines the interval
-/// between progress events.
-const WAIT_MS: u32 = 500;
+/// The longest interval between progress events.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between warnings about a persistent error.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 const MAX_BATCH_EVENTS: usize = 512;
@@ -141,7 +139,7 @@ impl Subscriber {
         merger: &mut ChangelogMerger,
         after: Timestamp,
     ) -> Result<()> {
-        let mut long_polls = LongPolls::default();
+        let mut long_polls = LongPolls::new();
         loop {
             let now = self.retry(|| self.client.timestamp()).await?;
             if after > now {
@@ -207,10 +205,11 @@ impl Subscriber {
                 WaitOutcome::TimedOut => self.send_progress(merger.position()).await?,
             }
 
-            if merger.watermark() == before {
-                // The watermark usually advances even if there are no changes. If it has not advanced,
-                // the replicas may be cut off from their leaders. So start a round, which tries other
-                // replicas.
+            if merger.watermark() > before {
+                long_polls.record_progress();
+            } else if long_polls.are_stalled() {
+                // Each long poll advances the watermark, even if there are no changes. So the replicas may be cut off
+                // from their leaders. Start a round, which tries other replicas.
                 return Ok(());
             }
         }
@@ -349,7 +348,7 @@ impl Subscriber {
             .map_err(|_| stream_dropped())
     }
 
-    /// Waits until a shard has changes, progress is requested, or the time limit [`WAIT_MS`] is reached. Long
+    /// Waits until a shard has changes, progress is requested, or [`PROGRESS_INTERVAL`] has passed. Long
     /// polls that have not ended are kept for the next call, because they can't be cancelled at the node.
     async fn wait_for_long_polls(
         &mut self,
@@ -358,14 +357,18 @@ impl Subscriber {
     ) -> Result<WaitOutcome> {
         // Return after this time even if nothing has happened. The caller then reports its progress or, if a
         // shard was unreachable, tries other replicas.
-        let until = Instant::now() + Duration::from_millis(WAIT_MS.into());
+        let until = Instant::now() + PROGRESS_INTERVAL;
         let future_target = self.future_target;
+        self.start_long_polls(merger, long_polls);
         loop {
-            // This also restarts a long poll that has just ended without changes.
-            self.start_long_polls(merger, long_polls);
+            // Restart the long polls that have ended without changes.
+            let restart_at = long_polls.restart_at();
+            if restart_at.is_some_and(|at| at <= Instant::now()) {
+                self.start_long_polls(merger, long_polls);
+                continue;
+            }
             tokio::select! {
-                Some((range, waited)) = long_polls.in_progress.next() => {
-                    long_polls.waiting_ranges.remove(&range);
+                waited = long_polls.next() => {
                     match waited {
                         Ok((page, available_ts)) => {
                             // Changes up to the watermark have already been read by an earlier round.
@@ -390,7 +393,11 @@ impl Subscriber {
                 {
                     return changed.map(|_| WaitOutcome::ProgressRequested).map_err(|_| stream_dropped());
                 }
-                () = sleep_until(until) => return Ok(WaitOutcome::TimedOut),
+                () = sleep_until(restart_at.map_or(until, |at| at.min(until))) => {
+                    if Instant::now() >= until {
+                        return Ok(WaitOutcome::TimedOut);
+                    }
+                }
             }
         }
     }
@@ -398,23 +405,7 @@ impl Subscriber {
     /// Starts a long poll for every key range that doesn't have one in progress.
     fn start_long_polls(&self, merger: &ChangelogMerger, long_polls: &mut LongPolls) {
         let requests = self.request_for_each_shard(merger);
-        // With a single shard, the long poll returns the changes themselves. With several, it only reports that there
-        // are some, and the next round reads them.
-        let new_changes = requests.len() == 1;
-        for request in requests {
-            if !long_polls.waiting_ranges.contains(&request.range) {
-                long_polls.waiting_ranges.insert(request.range.clone());
-                let wait = v1::ChangesPageRequest {
-                    wait_ms: WAIT_MS,
-                    new_changes,
-                    before_images: self.before_images,
-                    ..changes_request(request.range.clone(), request.after)
-                };
-                long_polls
-                    .in_progress
-                    .push(wait_for_changes(self.client.clone(), request, wait));
-            }
-        }
+        long_polls.start(&self.client, requests, self.before_images);
     }
 
     /// Returns the next request for each shard, however many of its changes are already buffered.
@@ -525,45 +516,6 @@ fn read_ahead_limit(merger: &ChangelogMerger, round_end: Timestamp) -> Timestamp
         .fold(round_end, Timestamp::min)
 }
 
-/// A long poll at one shard. Returns the range of the poll, a page of changes, and the timestamp up to which
-/// changes are available. If the subscribed keys are in several shards, the page contains no changes: the
-/// next round reads them from all shards.
-type LongPoll = BoxFuture<'static, (KeyRange, Result<(ChangelogPage, Timestamp)>)>;
-
-#[derive(Default)]
-struct LongPolls {
-    in_progress: FuturesUnordered<LongPoll>,
-    /// The key ranges of the long polls in progress.
-    waiting_ranges: HashSet<KeyRange>,
-}
-
-fn wait_for_changes(
-    client: Client,
-    request: ChangelogRequest,
-    wait: v1::ChangesPageRequest,
-) -> LongPoll {
-    Box::pin(async move {
-        let waited = async {
-            let reply = client.connection.changes_page(wait).await?;
-            if reply
-                .range
-                .as_ref()
-                .is_some_and(|covered| covered.end != request.range.end)
-            {
-                // The shard was split, and no long poll waits at the new shard yet.
-                client.connection.shared.refresh_map(None);
-            }
-            let available_ts = Timestamp(reply.available_ts);
-            Ok((page_from_proto(request.after, reply)?, available_ts))
-        };
-        let waited = waited.await;
-        if waited.is_err() {
-            sleep(Backoff::URGENT.steady_delay()).await;
-        }
-        (request.range, waited)
-    })
-}
-
 fn too_large(commit_ts: Timestamp, max_changes: usize) -> Error {
     let message = format!(
         "the transaction at {commit_ts} has more than {max_changes} changes or 16 MiB, which is the limit of this \
@@ -586,7 +538,10 @@ fn warn_occasionally(last_warning_at: &mut Instant, error: &Error) {
 }
 
 /// Converts a reply to a page. The merger checks that the page is consistent.
-fn page_from_proto(after: Timestamp, reply: v1::ChangesPageReply) -> Result<ChangelogPage> {
+pub(super) fn page_from_proto(
+    after: Timestamp,
+    reply: v1::ChangesPageReply,
+) -> Result<ChangelogPage> {
     let range = convert::range_from_proto(reply.range.unwrap_or_default())?;
     Ok(ChangelogPage {
         range,

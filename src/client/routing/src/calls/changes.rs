@@ -1,6 +1,7 @@
 //! Requests for pages of the changelog and for named consumers.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use crate::Connection;
 use crate::replica_reads::ReadRouting;
@@ -136,7 +137,7 @@ impl Connection {
         // A request without an upper timestamp waits for new changes, unless it only counts them.
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;
         let mode = SendMode::ReplicaRead(ReadRouting {
-            is_long_poll,
+            long_poll: is_long_poll.then(|| Duration::from_millis(request.wait_ms.into())),
             ..self.routing()
         });
         let reply = self

@@ -27,6 +27,7 @@ impl Dispatcher {
         includes_offline: bool,
         deadline: Instant,
     ) -> Result<Reply> {
+        kvorum_platform::count_work("changelog_requests", 1);
         let replica = self.containing(&query.range.start)?;
         let descriptor = replica.group().state().descriptor.clone();
         let Some(range) = descriptor.range.intersect(&query.range) else {

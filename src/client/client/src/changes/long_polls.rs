@@ -1,0 +1,128 @@
+//! The long polls with which a subscription waits for changes, one at each shard.
+//!
+//! A long poll that ends without changes is started again. With many shards, each one waits longer, so that the rate of
+//! requests of an idle subscription hardly depends on the number of shards. Separate ranges in one shard count as several shards.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep};
+
+use super::subscriber::page_from_proto;
+use crate::Client;
+use kvorum_changelog::{ChangelogPage, ChangelogRequest};
+use kvorum_pacing::Backoff;
+use kvorum_protocol::v1;
+use kvorum_routing::calls::changes::changes_request;
+use kvorum_types::{KeyRange, Result, Timestamp};
+
+/// How long a replica waits for changes before it replies that there are none: this time multiplied by the number of
+/// shards, within the two limits.
+const WAIT_PER_SHARD: Duration = Duration::from_millis(20);
+const MIN_WAIT: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// Finding the ranges without a long poll takes a pass over all shards. So the restart waits one millisecond for each such
+/// number of shards, and then includes all long polls that have ended meanwhile.
+const SHARDS_PER_RESTART_MS: u32 = 50;
+
+/// A page of changes, and the timestamp up to which changes are available. If the subscribed keys are in several shards,
+/// the page contains no changes: the next round reads them from all shards.
+type PollResult = Result<(ChangelogPage, Timestamp)>;
+
+pub(super) struct LongPolls {
+    in_progress: FuturesUnordered<BoxFuture<'static, (KeyRange, PollResult)>>,
+    /// The key ranges of the long polls in progress.
+    waiting_ranges: HashSet<KeyRange>,
+    /// The number of shards at the last start.
+    shards: u32,
+    restart_at: Option<Instant>,
+    /// When the long polls last advanced the subscription.
+    advanced_at: Instant,
+}
+
+impl LongPolls {
+    pub fn new() -> Self {
+        Self {
+            in_progress: FuturesUnordered::new(),
+            waiting_ranges: HashSet::new(),
+            shards: 0,
+            restart_at: None,
+            advanced_at: Instant::now(),
+        }
+    }
+
+    pub fn record_progress(&mut self) {
+        self.advanced_at = Instant::now();
+    }
+
+    /// Whether the long polls should have advanced the subscription by now.
+    pub fn are_stalled(&self) -> bool {
+        self.advanced_at.elapsed() > self.wait() + MIN_WAIT / 2
+    }
+
+    /// Returns how long a long poll lasts if there are no changes.
+    fn wait(&self) -> Duration {
+        (WAIT_PER_SHARD * self.shards).clamp(MIN_WAIT, MAX_WAIT)
+    }
+
+    /// Returns when to call [`start`](Self::start) again, or `None` if no long poll has ended since the last call.
+    pub fn restart_at(&self) -> Option<Instant> {
+        self.restart_at
+    }
+
+    /// Starts a long poll for each request that doesn't have one in progress. There must be one request for each shard.
+    pub fn start(&mut self, client: &Client, requests: Vec<ChangelogRequest>, before_images: bool) {
+        self.shards = u32::try_from(requests.len()).unwrap_or(u32::MAX);
+        self.restart_at = None;
+        for request in requests {
+            if self.waiting_ranges.insert(request.range.clone()) {
+                let wait = v1::ChangesPageRequest {
+                    wait_ms: self.wait().as_millis() as u32,
+                    new_changes: self.shards == 1,
+                    before_images,
+                    ..changes_request(request.range.clone(), request.after)
+                };
+                self.in_progress
+                    .push(Box::pin(poll(client.clone(), request, wait)));
+            }
+        }
+    }
+
+    /// Waits until a long poll ends. This method is cancel-safe.
+    pub async fn next(&mut self) -> PollResult {
+        let Some((range, result)) = self.in_progress.next().await else {
+            return std::future::pending().await;
+        };
+        self.waiting_ranges.remove(&range);
+        let pause = Duration::from_millis((self.shards / SHARDS_PER_RESTART_MS).into());
+        self.restart_at.get_or_insert(Instant::now() + pause);
+        result
+    }
+}
+
+async fn poll(
+    client: Client,
+    request: ChangelogRequest,
+    wait: v1::ChangesPageRequest,
+) -> (KeyRange, PollResult) {
+    let waited = async {
+        let reply = client.connection.changes_page(wait).await?;
+        if reply
+            .range
+            .as_ref()
+            .is_some_and(|covered| covered.end != request.range.end)
+        {
+            // The shard was split, and no long poll waits at the new shard yet.
+            client.connection.shared.refresh_map(None);
+        }
+        let available_ts = Timestamp(reply.available_ts);
+        Ok((page_from_proto(request.after, reply)?, available_ts))
+    };
+    let waited = waited.await;
+    if waited.is_err() {
+        sleep(Backoff::URGENT.steady_delay()).await;
+    }
+    (request.range, waited)
+}
