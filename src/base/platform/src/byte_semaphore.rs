@@ -23,6 +23,10 @@ impl ByteSemaphore {
         }
     }
 
+    pub fn capacity_bytes(&self) -> u64 {
+        u64::from(self.capacity_kib) * 1024
+    }
+
     /// Waits until `size_bytes` are free. A size above the capacity waits until all bytes are free.
     pub async fn acquire(&self, size_bytes: u64) -> BytePermit {
         let wanted_kib = kib(size_bytes).min(self.capacity_kib);

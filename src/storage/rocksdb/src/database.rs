@@ -16,6 +16,7 @@
 //! `Database` opens, writes and flushes the tables, and `TableReader` reads them. The functions at the end
 //! convert RocksDB's errors, and decide which of them mean damage.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -243,6 +244,7 @@ impl Database {
     pub fn reader(&self) -> TableReader<'_> {
         TableReader {
             db: &self.db,
+            limits_skips: Cell::new(false),
             snapshot: None,
             tier: ReadTier::Disk,
             pending: self.pending_reads(ReadTier::Disk),
@@ -253,6 +255,7 @@ impl Database {
     pub fn snapshot(&self, tier: ReadTier) -> TableReader<'_> {
         TableReader {
             db: &self.db,
+            limits_skips: Cell::new(false),
             snapshot: Some(self.db.snapshot()),
             tier,
             pending: self.pending_reads(tier),
@@ -299,6 +302,8 @@ pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
     pub tier: ReadTier,
+    /// Whether new scans fail after [`MAX_SKIPPED_ROWS`], even if they may read from the disk.
+    pub limits_skips: Cell<bool>,
     pending: PendingReads<'a>,
 }
 
@@ -311,6 +316,8 @@ impl TableReader<'_> {
         }
         if self.tier == ReadTier::Memory {
             options.set_read_tier(rocksdb::ReadTier::BlockCache);
+        }
+        if self.tier == ReadTier::Memory || self.limits_skips.get() {
             options.set_max_skippable_internal_keys(MAX_SKIPPED_ROWS);
         }
         options

@@ -33,6 +33,7 @@ mod empty_ranges;
 mod manifest;
 mod manual_compaction;
 mod options;
+mod read_ahead;
 mod staged_contents;
 mod staged_view;
 mod staging;
@@ -208,6 +209,10 @@ impl Engine for RocksEngine {
 
     fn has_capacity(&self) -> bool {
         self.buffered.has_capacity()
+    }
+
+    fn throttle(&self, size_bytes: usize) {
+        self.buffered.throttle(size_bytes);
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {

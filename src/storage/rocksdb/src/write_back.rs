@@ -34,7 +34,9 @@ use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
 use super::empty_ranges::Period;
 use super::options;
+use super::read_ahead::ReadAhead;
 use super::throttle::WriteThrottle;
+use super::verified_scan;
 use kvorum_platform::reached;
 use kvorum_rows::engine::{
     BatchEntry, Family, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
@@ -180,14 +182,17 @@ impl BufferedDatabase {
         recent.is_pending && self.is_full(recent)
     }
 
+    /// Blocks until rows of this size may be written.
+    pub fn throttle(&self, size_bytes: usize) {
+        if self.throttle.is_active() {
+            let count_files = || self.database.level_zero_files();
+            self.count_stall(|| self.throttle.wait(size_bytes, count_files));
+        }
+    }
+
     /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
     pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
-        if self.throttle.is_active() {
-            let count_files = || self.database.level_zero_files();
-            self.count_stall(|| self.throttle.wait(batch.size_bytes(), count_files));
-        }
-
         let _pending = self
             .database
             .begin(DiskOperation::StoreWrite, batch.size_bytes());
@@ -362,6 +367,9 @@ impl BufferedDatabase {
             period,
             last_block: RefCell::default(),
             prefetched: RefCell::default(),
+            // A verified scan needs a get for each row, so it saves nothing.
+            read_ahead: (tier != ReadTier::Memory && !verified_scan::is_needed())
+                .then(RefCell::default),
         }
     }
 }
@@ -403,6 +411,8 @@ pub(super) struct BufferedView<'a> {
     last_block: RefCell<Option<CachedBlock>>,
     /// Rows of `current` in RocksDB's snapshot. `None` if it lacks the key.
     prefetched: RefCell<HashMap<Bytes, Option<Bytes>, RandomState>>,
+    /// One for `current`, and one for `history`.
+    read_ahead: Option<RefCell<[ReadAhead; 2]>>,
 }
 
 /// The last write of a key in the buffers. It hides the row of this key in RocksDB.
@@ -432,6 +442,10 @@ impl BufferedView<'_> {
             return Ok(value.clone());
         }
 
+        if let Some(value) = self.get_ahead(family, key) {
+            return Ok(value);
+        }
+
         // A loose row takes precedence over a packed one.
         let (loose, blocks) = self.database.tables(family)?;
         if let Some(value) = self.reader.get(loose, key)? {
@@ -453,6 +467,23 @@ impl BufferedView<'_> {
             Some(last) => last.block.get(key),
             None => Ok(None),
         }
+    }
+
+    /// See [`ReadAhead::get`].
+    fn get_ahead(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+        let mut both = self.read_ahead.as_ref()?.borrow_mut();
+        let read_ahead = match family {
+            Family::Current => &mut both[0],
+            Family::History => &mut both[1],
+            _ => return None,
+        };
+        // The rows after the key may be millions of deleted ones.
+        self.reader.limits_skips.set(true);
+        let value = read_ahead.get(key, |range| {
+            self.scan_tables(family, range, Direction::Forward)
+        });
+        self.reader.limits_skips.set(false);
+        value
     }
 
     /// Scans RocksDB's snapshot. For the changelog, remembers and skips the ranges without rows.
@@ -643,6 +674,7 @@ mod tests {
         let write = |size_bytes| {
             let mut batch = WriteBatch::new();
             batch.put(Family::Value, "key", vec![0; size_bytes]);
+            buffered.throttle(size_bytes);
             buffered.write(batch).expect("writes");
         };
         let is_throttled = || {
@@ -665,6 +697,46 @@ mod tests {
             .expect("compacts");
         write(1 << 20);
         assert_eq!(is_throttled(), (false, false));
+    }
+
+    #[test]
+    fn reading_ahead_changes_no_result() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let buffered = BufferedDatabase::new(database, 1 << 20);
+        let key = |number: u64| {
+            let ts = kvorum_types::Timestamp(number + 1);
+            kvorum_rows::shard_history::key(kvorum_types::ShardId(1), ts, b"key")
+        };
+        let families = [Family::Current, Family::History];
+        let batch = |numbers: &mut dyn Iterator<Item = u64>, value: Option<&'static str>| {
+            let mut batch = WriteBatch::new();
+            for number in numbers {
+                for family in families {
+                    match value {
+                        Some(value) => batch.put(family, key(number), value),
+                        None => batch.delete(family, key(number)),
+                    }
+                }
+            }
+            batch
+        };
+        let write = |batch| buffered.write(batch).expect("writes");
+        write(batch(&mut (0..8000).step_by(2), Some("stored")));
+        buffered.flush().expect("flushes");
+        write(batch(&mut (1000..6000), None));
+        write(batch(&mut (0..8000).step_by(1501), Some("buffered")));
+
+        let [mut plain, mut reading_ahead] = [(); 2].map(|()| buffered.view(ReadTier::Disk));
+        plain.read_ahead = None;
+        reading_ahead.read_ahead = Some(RefCell::default());
+        write(batch(&mut (0..8000), Some("later")));
+        for number in 0..8100 {
+            for family in families {
+                let expected = plain.get(family, &key(number));
+                assert_eq!(reading_ahead.get(family, &key(number)), expected);
+            }
+        }
     }
 
     #[test]

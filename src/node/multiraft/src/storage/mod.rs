@@ -19,4 +19,5 @@ pub(super) mod snapshot_delta;
 pub(super) mod snapshot_ranges;
 pub(super) mod staged_ranges;
 pub(super) mod state_machine;
+mod store_throttle;
 pub(super) mod write_timer;

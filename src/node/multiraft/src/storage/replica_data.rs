@@ -18,6 +18,7 @@ use super::range_watchers::RangeWatchers;
 use super::records::{self, AppliedRecord, SnapshotRecord};
 use super::snapshot::{SnapshotData, SnapshotSource};
 use super::state_machine::GroupSnapshot;
+use super::store_throttle::StoreThrottle;
 use super::write_timer::WriteTimer;
 use crate::keys::RecordKind;
 use kvorum_rows::engine::{Durability, ReadTier, SharedEngine, View, WriteBatch};
@@ -50,6 +51,7 @@ pub struct ReplicaData {
     pub(super) is_disputed: AtomicBool,
     /// The CPU time for evaluating commands and applying log entries since the replica was opened.
     pub write_timer: WriteTimer,
+    pub(super) throttle: StoreThrottle,
     pub(super) subscribers: KeySubscribers,
     pub(super) deleted_spans: DeletedSpans,
     pub needed_index: NeededIndex,
@@ -77,6 +79,7 @@ impl ReplicaData {
             has_diverged: AtomicBool::new(diverged.is_some()),
             is_disputed: AtomicBool::new(disputed.is_some()),
             write_timer: WriteTimer::default(),
+            throttle: StoreThrottle::default(),
             subscribers: KeySubscribers::default(),
             needed_index: NeededIndex::default(),
             range_watchers: Arc::default(),
@@ -199,6 +202,20 @@ impl ReplicaData {
         let mut batch = WriteBatch::new();
         records::put(&mut batch, self.group, RecordKind::Diverged, &());
         self.engine.write(batch, Durability::Synced)
+    }
+
+    /// Waits until the store can take a large command of this size, which the leader is about to propose.
+    pub async fn pause_before_proposal(&self, size_bytes: usize) -> Result<()> {
+        if !self.engine.has_capacity() {
+            let engine = self.engine.clone();
+            let pause = move || {
+                engine.throttle(size_bytes);
+                Ok(())
+            };
+            kvorum_platform::task::run_blocking("waiting for compactions", pause).await?;
+        }
+        self.throttle.add_credit(size_bytes);
+        Ok(())
     }
 
     /// Whether this replica was found to differ from the other replicas.

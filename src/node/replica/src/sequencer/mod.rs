@@ -49,7 +49,7 @@ pub use in_flight::Pipeline;
 pub(crate) use in_flight::{leader_token, not_leader};
 use kvorum_memory::{CallMemory, Purpose, Reservation};
 use kvorum_multiraft::Group;
-use kvorum_platform::ByteSemaphore;
+use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_shard::{CommandBudget, CommandResult, RangeValidation, ShardCommand};
 use kvorum_types::{Error, Operation, Outcome, RequestId, Result, Timestamp, limits};
 pub use pacing::BatchPacing;
@@ -63,6 +63,8 @@ pub use unreplicated_locks::{AcquireResult, LockOptions, UnreplicatedLocks, Writ
 const QUEUE_LENGTH: usize = 4096;
 /// How long a command waits for the memory for its outcome.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
+/// See [`allowance_bytes`]. A node with 512 MiB then writes 4 MiB of large requests at a time, or two larger ones.
+const QUEUED_BYTES_WEIGHT: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A command before it has a timestamp and a budget.
@@ -87,6 +89,7 @@ impl<'a> Submission<'a> {
 
 /// The sequencer of a shard on this node.
 pub struct Sequencer {
+    group: Arc<Group>,
     queue: mpsc::Sender<Submitted>,
     pipeline: watch::Receiver<in_flight::Pipeline>,
     /// Limits the bytes that the large commands of all shards on this node write at the same time.
@@ -114,7 +117,8 @@ impl Sequencer {
             queue,
             pipeline,
             row_allowance,
-            validations: RangeValidator::new(group),
+            validations: RangeValidator::new(group.clone()),
+            group,
             barrier,
             locks,
         }
@@ -217,6 +221,17 @@ impl Sequencer {
         slot.map_err(|_| Error::unavailable("the node is stopping: retry on another node"))
     }
 
+    /// Waits until the node and its store have room for a large command.
+    async fn admit(&self, operation: &Operation, budget: CommandBudget) -> Result<BytePermit> {
+        let size_bytes = allowance_bytes(operation, budget, self.row_allowance.capacity_bytes());
+        let permit = self.row_allowance.acquire(size_bytes).await;
+        let replica = self.group.replica();
+        replica
+            .pause_before_proposal(operation.size_bytes())
+            .await?;
+        Ok(permit)
+    }
+
     /// Reserves the memory that the budget allows, and has the command evaluated once.
     async fn attempt(
         &self,
@@ -236,9 +251,8 @@ impl Sequencer {
         let mut row_permit = None;
         if !budget.is_small() {
             _outcome_memory = Box::pin(reserve_outcome(operation, budget)).await?;
-            let acquire = self.row_allowance.acquire(budget.written_bytes as u64);
-            let permit = Box::pin(timeout_at(deadline, acquire)).await;
-            row_permit = Some(permit.map_err(|_| too_many_rows())?);
+            let admitted = Box::pin(timeout_at(deadline, self.admit(operation, budget))).await;
+            row_permit = Some(admitted.map_err(|_| too_many_rows())??);
         }
 
         let slot = match self.queue.try_reserve() {
@@ -294,6 +308,18 @@ pub(crate) fn initial_budget(operation: &Operation) -> CommandBudget {
         release_bytes: tuned("command_release_bytes", usual.release_bytes),
         ..usual
     }
+}
+
+/// Returns the part of the node's allowance that a large command takes.
+///
+/// The allowance limits the memory, but also the queues of the log, the connections and the store, which all shards of a
+/// node share. A small command waits behind everything in them. So the request counts several times, which keeps these
+/// queues short. For this purpose, it takes at most half, so that one slow shard doesn't stop the others.
+fn allowance_bytes(operation: &Operation, budget: CommandBudget, capacity_bytes: u64) -> u64 {
+    let queued_bytes = (QUEUED_BYTES_WEIGHT * operation.size_bytes()) as u64;
+    queued_bytes
+        .min(capacity_bytes / 2)
+        .max(budget.written_bytes as u64)
 }
 
 fn too_many_rows() -> Error {

@@ -1,8 +1,13 @@
 //! The commands that wait for the next batch.
 //!
 //! The *budget* of a command limits its work, such as the size of the rows that it writes. A command is *small* if it has
-//! the small budget, and otherwise *large*. Each kind has its own queue, and each batch takes commands from both. So a small
-//! command waits for about one large command, however many of them are queued.
+//! the small budget, and otherwise *large*. Each kind has its own queue, and a batch usually takes commands from both. If the
+//! large commands are enough for a *full* batch, which takes long to evaluate, the waiting small ones first get a batch of their
+//! own. So a small command waits for about one large command, however many of them are queued:
+//!
+//! ```text
+//! batches   [L1]   [a b]   [L2 c]   [d]   [L3]      a and b have arrived during L1
+//! ```
 //!
 //! A caller can give up while its command is queued. The caller and the sequencer then race to *claim* the command:
 //!
@@ -27,8 +32,12 @@ use kvorum_shard::{CommandResult, ShardCommand};
 use kvorum_types::{Error, Outcome, Result};
 
 pub const MAX_BATCH_COMMANDS: usize = 1024;
-/// A batch takes no more commands from a queue once their requests have this size.
+/// A batch takes no more small commands once their requests have this size.
 const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
+/// A batch takes no more large commands once they have this many keys. Reading one from the disk takes about 10 µs.
+const MAX_LARGE_KEYS: usize = 1000;
+/// A batch takes no more large commands once their requests have this size.
+const MAX_LARGE_BYTES: usize = 1024 * 1024;
 /// A batch takes no more large commands once their budgets for written rows have this size.
 const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
 /// On a disk with little room, these budgets are limited to one such part of it. The followers may have less room than the
@@ -224,6 +233,11 @@ pub struct CommandBatch {
 }
 
 impl CommandBatch {
+    fn push(&mut self, queued: QueuedCommand) {
+        self.commands.push(queued.command);
+        self.callers.push(queued.caller);
+    }
+
     /// Claims the commands, and removes those whose callers have given up. Until then, a caller can still tell its client that
     /// nothing was done.
     pub fn claim(&mut self) {
@@ -246,10 +260,29 @@ pub fn fail_all(callers: impl IntoIterator<Item = CommandCaller>, error: &Error)
     }
 }
 
+/// A large command, with the amounts that are too expensive to compute repeatedly.
+struct LargeCommand {
+    queued: QueuedCommand,
+    keys: usize,
+    request_bytes: usize,
+}
+
+impl LargeCommand {
+    fn new(queued: QueuedCommand) -> Self {
+        Self {
+            keys: queued.command.operation.key_count(),
+            request_bytes: queued.command.operation.size_bytes(),
+            queued,
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct WaitingCommands {
     small: VecDeque<QueuedCommand>,
-    large: VecDeque<QueuedCommand>,
+    large: VecDeque<LargeCommand>,
+    /// Whether the previous batch has left large commands waiting without taking any.
+    has_skipped_large: bool,
 }
 
 impl WaitingCommands {
@@ -261,16 +294,22 @@ impl WaitingCommands {
         self.len() == 0
     }
 
-    fn queue_of(&mut self, queued: &QueuedCommand) -> &mut VecDeque<QueuedCommand> {
-        if queued.command.budget.is_small() {
-            &mut self.small
-        } else {
-            &mut self.large
-        }
+    /// Whether the large commands are enough for a full batch.
+    pub fn has_full_batch(&self) -> bool {
+        let (mut keys, mut request_bytes) = (0, 0);
+        self.large.iter().any(|large| {
+            keys += large.keys;
+            request_bytes += large.request_bytes;
+            keys >= MAX_LARGE_KEYS || request_bytes >= MAX_LARGE_BYTES
+        })
     }
 
     fn push(&mut self, queued: QueuedCommand) {
-        self.queue_of(&queued).push_back(queued);
+        if queued.command.budget.is_small() {
+            self.small.push_back(queued);
+        } else {
+            self.large.push_back(LargeCommand::new(queued));
+        }
     }
 
     pub fn receive(&mut self, submitted: Submitted) {
@@ -290,18 +329,25 @@ impl WaitingCommands {
             queued.caller.unclaim();
         }
         for queued in deferred.into_iter().rev() {
-            self.queue_of(&queued).push_front(queued);
+            if queued.command.budget.is_small() {
+                self.small.push_front(queued);
+            } else {
+                self.large.push_front(LargeCommand::new(queued));
+            }
         }
     }
 
     /// Drops the commands whose callers have given up. The callers return the error themselves.
     pub fn drop_abandoned(&mut self, now: Instant) {
         self.small.retain(|queued| !queued.caller.is_gone(now));
-        self.large.retain(|queued| !queued.caller.is_gone(now));
+        self.large.retain(|large| !large.queued.caller.is_gone(now));
     }
 
     pub fn fail_all(&mut self, error: &Error) {
-        let all = self.small.drain(..).chain(self.large.drain(..));
+        let all = self
+            .small
+            .drain(..)
+            .chain(self.large.drain(..).map(|large| large.queued));
         fail_all(all.map(|queued| queued.caller), error);
     }
 
@@ -311,37 +357,50 @@ impl WaitingCommands {
         now: Instant,
         disk_room_bytes: impl FnOnce() -> u64,
     ) -> CommandBatch {
-        let mut max_budgets_bytes = MAX_BUDGETS_BYTES;
-        if !self.large.is_empty() {
-            let part_bytes = disk_room_bytes() / DISK_ROOM_PARTS;
-            max_budgets_bytes = part_bytes.clamp(1, MAX_BUDGETS_BYTES as u64) as usize;
-        }
-
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
-        let mut commands = Vec::with_capacity(capacity);
-        let mut callers = Vec::with_capacity(capacity);
-        for queue in [&mut self.small, &mut self.large] {
-            // The limits apply to each queue separately.
-            let max_commands = commands.len() + MAX_BATCH_COMMANDS;
-            let mut requests_bytes = 0;
-            let mut budgets_bytes = 0;
-            while commands.len() < max_commands
-                && requests_bytes < MAX_REQUESTS_BYTES
-                && budgets_bytes < max_budgets_bytes
-                && let Some(QueuedCommand { command, caller }) = queue.pop_front()
-            {
-                if caller.is_gone(now) {
-                    continue;
-                }
-                requests_bytes += command.operation.size_bytes();
-                if !command.budget.is_small() {
-                    budgets_bytes += command.budget.written_bytes;
-                }
-                commands.push(command);
-                callers.push(caller);
+        let mut batch = CommandBatch {
+            commands: Vec::with_capacity(capacity),
+            callers: Vec::with_capacity(capacity),
+        };
+        self.take_small(&mut batch, now);
+
+        self.has_skipped_large =
+            !self.has_skipped_large && !batch.commands.is_empty() && self.has_full_batch();
+        if !self.has_skipped_large && !self.large.is_empty() {
+            let part_bytes = disk_room_bytes() / DISK_ROOM_PARTS;
+            let max_budgets_bytes = part_bytes.clamp(1, MAX_BUDGETS_BYTES as u64) as usize;
+            self.take_large(&mut batch, now, max_budgets_bytes);
+        }
+        batch
+    }
+
+    fn take_small(&mut self, batch: &mut CommandBatch, now: Instant) {
+        let mut requests_bytes = 0;
+        while batch.commands.len() < MAX_BATCH_COMMANDS
+            && requests_bytes < MAX_REQUESTS_BYTES
+            && let Some(queued) = self.small.pop_front()
+        {
+            if !queued.caller.is_gone(now) {
+                requests_bytes += queued.command.operation.size_bytes();
+                batch.push(queued);
             }
         }
-        CommandBatch { commands, callers }
+    }
+
+    fn take_large(&mut self, batch: &mut CommandBatch, now: Instant, max_budgets_bytes: usize) {
+        let (mut keys, mut requests_bytes, mut budgets_bytes) = (0, 0, 0);
+        while keys < MAX_LARGE_KEYS
+            && requests_bytes < MAX_LARGE_BYTES
+            && budgets_bytes < max_budgets_bytes
+            && let Some(large) = self.large.pop_front()
+        {
+            if !large.queued.caller.is_gone(now) {
+                keys += large.keys;
+                requests_bytes += large.request_bytes;
+                budgets_bytes += large.queued.command.budget.written_bytes;
+                batch.push(large.queued);
+            }
+        }
     }
 }
 
@@ -384,6 +443,43 @@ mod tests {
                 .collect::<Vec<_>>(),
             [100, 1]
         );
+    }
+
+    #[test]
+    fn small_commands_pass_a_full_batch_but_never_starve_it() {
+        let mut waiting = WaitingCommands::default();
+        let now = Instant::now();
+        let mut receivers = Vec::new();
+        let mut submit = |waiting: &mut WaitingCommands, keys: usize| {
+            let id = RequestId {
+                seen_ts: Timestamp::ZERO,
+                unique: 0,
+            };
+            let operation = Operation::Expire {
+                keys: vec!["a".into(); keys],
+                now_unix_ms: 0,
+            };
+            let command = ShardCommand {
+                budget: CommandBudget::initial(&operation),
+                ..ShardCommand::new(id, Timestamp::ZERO, operation)
+            };
+            let (queued, receiver) =
+                QueuedCommand::new(command, now + Duration::from_secs(1), None);
+            waiting.push(queued);
+            receivers.push(receiver);
+        };
+        for keys in [1000, 600, 600, 50, 50] {
+            submit(&mut waiting, keys);
+        }
+        let mut batches = Vec::new();
+        while !waiting.is_empty() {
+            submit(&mut waiting, 1);
+            let commands = waiting.take_batch(now, || u64::MAX).commands;
+            let keys = commands.iter().map(|command| command.operation.key_count());
+            batches.push(keys.collect::<Vec<_>>());
+        }
+        let expected: [&[usize]; 5] = [&[1], &[1, 1000], &[1], &[1, 600, 600], &[1, 50, 50]];
+        assert_eq!(batches, expected);
     }
 
     #[test]

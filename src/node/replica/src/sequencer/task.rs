@@ -21,7 +21,8 @@ use super::in_flight::{
 };
 use super::pacing::BatchPacing;
 use super::queue::{
-    BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, fail_all,
+    BoxedCommand, CommandCaller, MAX_BATCH_COMMANDS, QueuedCommand, Submitted, WaitingCommands,
+    fail_all,
 };
 use crate::barrier::{BarrierGuard, ReadBarrier, ReadWriteSet};
 use crate::lock_queue::LockQueue;
@@ -174,9 +175,14 @@ impl SequencerTask {
             return NextBatch::NeedsCommands;
         }
         let previous_began = self.previous.as_ref().map(|previous| previous.began);
+        let waiting = if self.waiting.has_full_batch() {
+            MAX_BATCH_COMMANDS
+        } else {
+            self.waiting.len()
+        };
         let start_time = self
             .pacing
-            .start_time(pipeline, self.waiting.len(), previous_began, now);
+            .start_time(pipeline, waiting, previous_began, now);
         match start_time {
             Some(start_at) => NextBatch::DueAt(start_at),
             None => NextBatch::NeedsRoom,

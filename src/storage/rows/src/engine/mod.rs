@@ -166,6 +166,10 @@ pub trait Engine: Send + Sync + 'static {
         true
     }
 
+    /// Blocks while compactions lag behind, for a time that grows with `size_bytes`. Call this once for all rows that
+    /// clients write. It returns at once if the engine [has capacity](Self::has_capacity).
+    fn throttle(&self, _size_bytes: usize) {}
+
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()>;
 
     /// Reads the latest value of a key, without a view.

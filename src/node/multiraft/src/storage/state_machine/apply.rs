@@ -38,9 +38,10 @@ use crate::{ApplyResponse, LogEntry, TypeConfig};
 use kvorum_platform::{reached, task};
 use kvorum_raft_log::entry::{LogId, counted_bytes};
 use kvorum_rows::engine::{Durability, Family, ReadTier, WriteBatch, is_not_cached};
+use kvorum_rows::mvcc::DeletedSpans;
 use kvorum_shard::ShardState;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, Result, ShardId};
+use kvorum_types::{Error, KeyRange, Result, ShardId};
 
 /// The maximum number of entries that are applied in one batch.
 const CHUNK_ENTRIES: usize = 256;
@@ -162,6 +163,7 @@ impl ReplicaStateMachine {
 
         // Collect the changed keys now, because the write consumes the batch.
         let notifications = replica.subscribers.notifications(&batch);
+        let deleted_runs = DeletedSpans::runs_of(&batch);
         let is_written = self.write_and_publish(batch, &current, applied, new_shards)?;
         drop(splitting);
         if !is_written {
@@ -179,7 +181,23 @@ impl ReplicaStateMachine {
                 responder.send(response);
             }
         }
+        self.learn_spans(deleted_runs);
         Ok(())
+    }
+
+    /// Lets scans skip the keys that a chunk has deleted. This reads their range, so it runs on another thread.
+    fn learn_spans(&self, runs: Vec<KeyRange>) {
+        if runs.is_empty() {
+            return;
+        }
+        let replica = self.replica.clone();
+        task::spawn_blocking(move || {
+            for run in &runs {
+                if let Err(error) = replica.deleted_spans.learn_written(&*replica.engine, run) {
+                    tracing::warn!(shard = %replica.group, %error, "can't read a range of deleted keys");
+                }
+            }
+        });
     }
 
     /// Applies a chunk to a copy of `current`. Changes nothing.
@@ -233,6 +251,8 @@ impl ReplicaStateMachine {
         let replica = &self.replica;
         let descriptor = &applied.state.descriptor;
         let has_system_keys = writes_system_keys(descriptor.id, &batch);
+
+        replica.throttle.wait(&*replica.engine, batch.size_bytes());
 
         // Three guards are held until the state is published:
         // - `_permission` keeps the left neighbour from absorbing this replica.

@@ -1,7 +1,7 @@
 //! Lets scans skip long runs of tombstones, such as the consumed part of a queue.
 //!
 //! Each replica remembers *spans*: ranges of `current` that contain only tombstones, with the newest of their
-//! timestamps. A scan at or after this timestamp jumps over the span. Scans find the spans, and writes cut them:
+//! timestamps. A scan at or after this timestamp jumps over the span. Scans and large deletions find the spans, and writes cut them:
 //!
 //! ```text
 //! current          a†3  b†4  c†5  d†6  e=1
@@ -35,13 +35,17 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::row_format::tombstone_ts;
 use crate::engine::{Engine, Family, ReadTier, RowIter, View, WriteBatch};
-use kvorum_types::{Direction, KeyRange, Result, Timestamp};
+use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 use set::SpanSet;
 
 /// Stepping over fewer tombstones is about as fast as a seek.
 const MIN_RUN_ROWS: usize = 32;
 /// Longer runs are learned in parts, so that a concurrent write cancels only one part.
 const MAX_RUN_ROWS: usize = 1024;
+/// A batch that deletes fewer keys in a row leaves it to scans to find them.
+const MIN_WRITTEN_RUN_ROWS: usize = 256;
+/// A tombstone contains at least the id of its request.
+const MIN_TOMBSTONE_BYTES: usize = 16;
 
 /// The spans of one replica.
 pub struct DeletedSpans {
@@ -108,17 +112,73 @@ impl DeletedSpans {
         })
     }
 
+    /// Returns the ranges in which a batch deletes many ascending keys. Pass them to [`learn_written`](Self::learn_written).
+    pub fn runs_of(batch: &WriteBatch) -> Vec<KeyRange> {
+        let mut runs = Vec::new();
+        let mut run: Vec<&[u8]> = Vec::new();
+        let mut end_run = |run: &mut Vec<&[u8]>| {
+            if run.len() >= MIN_WRITTEN_RUN_ROWS {
+                let start = Bytes::copy_from_slice(run[0]);
+                runs.push(KeyRange::new(start, Some(key_after(run[run.len() - 1]))));
+            }
+            run.clear();
+        };
+        if batch.encoded_bytes() < MIN_WRITTEN_RUN_ROWS * MIN_TOMBSTONE_BYTES {
+            return Vec::new();
+        }
+        for (key, raw) in batch.puts(Family::Current) {
+            let is_deleted = matches!(tombstone_ts(raw), Ok(Some(_)));
+            let is_ascending = run.last().is_none_or(|last| **last < *key);
+            if !is_deleted || !is_ascending || run.len() == MAX_RUN_ROWS {
+                end_run(&mut run);
+            }
+            if is_deleted {
+                run.push(key);
+            }
+        }
+        end_run(&mut run);
+        runs
+    }
+
+    /// Remembers a run of a written batch if it contains only tombstones, so that not even the first scan steps over it.
+    /// Includes the keys since the previous span if possible, because only adjacent spans can be merged. Waits for a write
+    /// in progress.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine, and `Corrupt` if a row is malformed.
+    pub fn learn_written(&self, engine: &dyn Engine, run: &KeyRange) -> Result<()> {
+        let learn = |range: &KeyRange| {
+            let claim = self.claim_with(self.learning.lock(), &self.range.lock(), range);
+            claim.map_or(Ok(false), |_claim| {
+                self.check_claim(engine, ReadTier::Disk, range)
+            })
+        };
+        let previous_end = self.set.lock().end_before(&run.start);
+        if let Some(start) = previous_end
+            && learn(&KeyRange::new(start, run.end.clone()))?
+        {
+            return Ok(());
+        }
+        learn(run).map(drop)
+    }
+
     /// Remembers `range` if it contains only tombstones. Never waits for a write: a later scan tries again.
     fn learn(&self, engine: &dyn Engine, tier: ReadTier, range: &KeyRange) -> Result<()> {
         let Some(_claim) = self.claim(range) else {
             return Ok(());
         };
+        self.check_claim(engine, tier, range).map(drop)
+    }
+
+    /// Ends the claim of `range`. Returns whether it contains only tombstones.
+    fn check_claim(&self, engine: &dyn Engine, tier: ReadTier, range: &KeyRange) -> Result<bool> {
         // The view is created after the claim. So each write is either in the view, or cancels the claim.
         let newest = newest_tombstone(&*engine.view_of(tier), range);
         match newest {
             Ok(newest) => {
                 self.end_claim(newest);
-                Ok(())
+                Ok(newest.is_some())
             }
             Err(error) => {
                 self.end_claim(None);
@@ -130,7 +190,16 @@ impl DeletedSpans {
     /// Claims a part of the replica's range. Returns `None` during a write or another claim.
     fn claim(&self, range: &KeyRange) -> Option<MutexGuard<'_, ()>> {
         let learning = self.learning.try_lock()?;
-        let own_range = self.range.try_lock()?;
+        self.claim_with(learning, &*self.range.try_lock()?, range)
+    }
+
+    /// Claims `range`, unless it is outside `own_range`. The caller must hold the lock of that range.
+    fn claim_with<'s>(
+        &self,
+        learning: MutexGuard<'s, ()>,
+        own_range: &KeyRange,
+        range: &KeyRange,
+    ) -> Option<MutexGuard<'s, ()>> {
         if !own_range.covers(range) {
             return None;
         }

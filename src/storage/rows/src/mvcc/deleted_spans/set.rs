@@ -85,6 +85,16 @@ impl SpanSet {
         Some(self.mark_used(position))
     }
 
+    /// Returns the end of the last span before `key`, unless it contains this key.
+    pub fn end_before(&self, key: &Bytes) -> Option<Bytes> {
+        let position = self.count_starts_before(Some(key)).checked_sub(1)?;
+        self.spans[position]
+            .range
+            .end
+            .clone()
+            .filter(|end| end <= key)
+    }
+
     /// Removes a key from the spans, and cancels a claim that contains it.
     pub fn cut(&mut self, key: &[u8]) {
         self.claim.take_if(|claim| claim.contains(key));

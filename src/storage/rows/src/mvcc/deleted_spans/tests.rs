@@ -107,6 +107,32 @@ fn only_the_first_scan_steps_over_a_long_run() {
 }
 
 #[test]
+fn no_scan_steps_over_a_large_deletion() {
+    let store = SpannedStore::new();
+    store.write(batch(0..150_001, false, 1));
+    for first in (0..150_000).step_by(1500) {
+        let deletion = batch(first..first + 1500, true, 2);
+        let runs = DeletedSpans::runs_of(&deletion);
+        store.write(deletion);
+        for run in &runs {
+            store.spans.learn_written(&store.engine, run).expect("read");
+        }
+    }
+    assert_eq!(store.examined(Forward, 2), 1);
+
+    // The range of this deletion also has live keys.
+    store.write(batch(200_000..201_000, false, 3));
+    let deletion = batch((200_000..201_000).step_by(2), true, 4);
+    let runs = DeletedSpans::runs_of(&deletion);
+    store.write(deletion);
+    store
+        .spans
+        .learn_written(&store.engine, &runs[0])
+        .expect("read");
+    store.check();
+}
+
+#[test]
 fn the_head_of_a_busy_queue_is_cheap_to_read_even_in_a_slightly_older_snapshot() {
     let store = SpannedStore::new();
     for round in 1..500 {
