@@ -1,10 +1,15 @@
 //! Tests indexes with the largest transactions, whose index rows are written in parts.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexKind, IndexSpec, Timestamp};
+use kvorum_index_core::RowErrorPolicy;
+use kvorum_routing::calls::index_pacer::IndexPacer;
 
 use super::{check_equal, create, wait_ready};
+use crate::raw::{Memory, check_growth, reset_peak};
 use crate::support::Cluster;
 
 /// Writes `rows` rows in one transaction. Each row contains a text of `pad_bytes` bytes.
@@ -83,4 +88,66 @@ async fn an_index_processes_the_largest_transaction() {
         .expect("queried");
     check_equal(&client, "wide").await;
     check_equal(&client, "unique_index").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn many_indexes_do_not_all_build_a_large_batch_at_once() {
+    const INDEXES: usize = 60;
+    let cluster = Cluster::start_with(1, 1, &[("KVORUM_MEMORY_MIB", "384")]).await;
+    let client = cluster.client().await;
+    let name = |number| format!("tags_{number}");
+    let index = |number| IndexSpec::new(name(number), IndexKind::Value).on("$.tags[*]");
+    create(&client, (0..INDEXES).map(index).collect()).await;
+    for number in 0..INDEXES {
+        wait_ready(&client, &name(number)).await;
+    }
+
+    let node = &cluster.nodes[0];
+    reset_peak(node);
+    let before = Memory::of(node);
+    let row = serde_json::json!({ "tags": Vec::from_iter(0..1000) }).to_string();
+    let write = async |txn: kvorum::client::Transaction| {
+        (0..10).try_for_each(|key| txn.put(format!("row/{key}"), row.clone()))
+    };
+    let written = client.transact(write).await.expect("committed").commit_ts;
+    for number in 0..INDEXES {
+        let query = client
+            .with_deadline(Duration::from_secs(120))
+            .query(name(number));
+        query
+            .limit(1)
+            .at_least(written)
+            .page()
+            .await
+            .expect("queried");
+    }
+    check_growth("large batches", node, before, 150);
+    check_equal(&client, &name(INDEXES - 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_work_waits_for_its_indexes_but_not_for_a_halted_one() {
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    let names = IndexSpec::new("names", IndexKind::Value).on("$.name");
+    let halting = IndexSpec::new("halting", IndexKind::Sum)
+        .measure("$.name")
+        .on_error(RowErrorPolicy::Halt);
+    create(&client, vec![names, halting]).await;
+    let record = wait_ready(&client, "names").await.record;
+    wait_ready(&client, "halting").await;
+
+    let mut pacer = IndexPacer::new(client.connection());
+    let mut previous = Timestamp::ZERO;
+    for round in 0..3 {
+        let written = write(&client, 2_000, 0, round).await;
+        for _ in 0..2_000 {
+            pacer.record(&"a/00000".into(), written);
+        }
+        pacer.wait().await;
+        let progress = client.connection().index_progress(record.id, 1).await;
+        assert!(progress.expect("answered").watermark >= previous.0);
+        previous = written;
+    }
 }

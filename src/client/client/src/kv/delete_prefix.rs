@@ -5,6 +5,7 @@ use futures::TryStreamExt;
 
 use crate::{Batch, BatchResult, Client, Row, ScanOptions, Written};
 use kvorum_protocol::validate;
+use kvorum_routing::calls::index_pacer::IndexPacer;
 use kvorum_types::{Error, ErrorCause, ErrorKind, KeyRange, Result, Timestamp, key_after};
 
 /// The maximum number of keys that are read and deleted at a time.
@@ -26,7 +27,8 @@ impl Client {
     ///
     /// **This is not a transaction**: it reads up to 1,000 keys or 1 MiB of keys at a time, without their
     /// values, and deletes them in one batch for each shard. So readers see the keys disappear gradually. This
-    /// keeps memory use bounded and doesn't block other writes. If a batch doesn't fit on a nearly full disk, it
+    /// keeps memory use bounded and doesn't block other writes. The call stays only a few batches ahead of the
+    /// indexes that the user may read, so that their queries don't wait long. If a batch doesn't fit on a nearly full disk, it
     /// is divided. To delete a few keys atomically, scan and
     /// delete them in [`transact`](Self::transact).
     ///
@@ -105,6 +107,7 @@ impl Client {
             .limit_bytes(PAGE_KEY_BYTES);
         let began = self.timestamp().await?;
         let mut last_commit = began;
+        let mut pacer = IndexPacer::new(&self.connection);
         loop {
             // Read each page at a new timestamp. If all pages were read at one timestamp, the versions at
             // this timestamp could be garbage-collected before the last page is read.
@@ -123,11 +126,15 @@ impl Client {
             let mut left = keys.as_slice();
             while !left.is_empty() {
                 let batch = self.delete_in_first_shard(left, began).await?;
-                left = &left[batch.sent_keys..];
+                let sent = left.split_off(..batch.sent_keys).unwrap_or_default();
+                for key in sent {
+                    pacer.record(key, batch.commit_ts);
+                }
                 *deleted += batch.existing_keys;
                 last_commit = batch.commit_ts;
                 progress(*deleted);
             }
+            pacer.wait().await;
         }
     }
 

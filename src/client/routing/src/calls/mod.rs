@@ -6,6 +6,7 @@ pub mod ensure;
 mod feature;
 pub mod forward;
 pub mod index;
+pub mod index_pacer;
 mod lease;
 pub mod locks;
 pub mod protection;

@@ -38,6 +38,7 @@ use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReade
 use crate::{output, progress};
 use batcher::{Batcher, MAX_BATCH_RECORDS, RUN_RECORDS};
 use kvorum_client::{Batch, BatchResult, Client};
+use kvorum_routing::calls::index_pacer::IndexPacer;
 use kvorum_types::{Error, ErrorKind, Result, ShardId, Timestamp};
 use window::InFlightWindow;
 
@@ -227,6 +228,7 @@ struct Import {
     max_requests: usize,
     window: InFlightWindow,
     batcher: Batcher,
+    pacer: IndexPacer,
     writes: JoinSet<BatchWriteResult>,
     stats: ImportStats,
     progress: ProgressBar,
@@ -248,6 +250,8 @@ struct BatchWriteResult {
     shard: Option<ShardId>,
     /// The records that were written, each with the number of its version.
     written: Vec<(InputRecord, u64)>,
+    /// The timestamp of the last write.
+    commit_ts: Timestamp,
     failed: Option<FailedLines>,
 }
 
@@ -266,6 +270,7 @@ impl Import {
         let client = client.with_deadline(args.retry_timeout);
         Ok(Self {
             started_at: client.timestamp().await?,
+            pacer: IndexPacer::new(client.connection()),
             client,
             file: args.source.name(),
             on_error: args.on_error,
@@ -309,6 +314,7 @@ impl Import {
                 }
             }
             if phase != ImportPhase::Failed {
+                self.pacer.wait().await;
                 self.write_batches();
             }
         }
@@ -353,6 +359,7 @@ impl Import {
             .map_err(|error| Error::unavailable(format!("a writing task failed: {error}")))?;
         self.batcher.written(batch.shard);
         for (record, version) in batch.written {
+            self.pacer.record(&record.key, batch.commit_ts);
             self.stats.bytes += record.size_bytes() as u64;
             self.stats.acknowledged += 1;
             self.stats.replaced += u64::from(version > 1);
@@ -419,6 +426,7 @@ async fn write_batch(
     let mut result = BatchWriteResult {
         shard,
         written: Vec::with_capacity(records.len()),
+        commit_ts: Timestamp::ZERO,
         failed: None,
     };
 
@@ -433,6 +441,7 @@ async fn write_batch(
                     BatchResult::Put { version, .. } => *version,
                     _ => 1,
                 });
+                result.commit_ts = outcome.commit_ts;
                 result.written.extend(records.into_iter().zip(versions));
                 return result;
             }
@@ -451,7 +460,10 @@ async fn write_batch(
     for record in records {
         let put = client.put_with_expiry(&record.key, record.value.clone(), record.expiry);
         match put.await {
-            Ok(written) => result.written.push((record, written.version)),
+            Ok(written) => {
+                result.commit_ts = written.commit_ts;
+                result.written.push((record, written.version));
+            }
             Err(error) => {
                 let lines = format!("line {}", record.line);
                 result.failed = Some(FailedLines { lines, error });
