@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::data::{key, value};
 use crate::load::{BenchOperation, Load, Measurement, new_measurement};
+use crate::loads::consumers;
 use crate::loads::ycsb::YcsbInserts;
-use crate::loads::{consumers, indexes, sagas};
 use crate::schedule::FixedRate;
 use crate::system::{Consistency, ReadTarget, System};
 use crate::{KEYS, Result};
@@ -25,20 +25,8 @@ const MAX_OVERRUN: Duration = Duration::from_secs(60);
 const SCAN_ROWS: u64 = 100;
 
 pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<Measurement> {
-    match load.operation {
-        BenchOperation::Consume(consumers) => {
-            return consumers::measure_live(system, load, consumers, length).await;
-        }
-        BenchOperation::CatchUp(consumers) => {
-            return consumers::catch_up(system, load, consumers).await;
-        }
-        BenchOperation::Indexes(index_load) => {
-            return indexes::measure(system, load, index_load, length).await;
-        }
-        BenchOperation::Sagas(steps) => {
-            return sagas::measure(system, load.clients, steps, length).await;
-        }
-        _ => {}
+    if let BenchOperation::Consume(consumers) = load.operation {
+        return consumers::measure_live(system, load, consumers, length).await;
     }
     let started = Instant::now();
     let shared = Arc::new(RunningLoad {
@@ -168,12 +156,7 @@ async fn execute(
             )
             .await;
         }
-        BenchOperation::Consume(_)
-        | BenchOperation::CatchUp(_)
-        | BenchOperation::Indexes(_)
-        | BenchOperation::Sagas(_)
-        | BenchOperation::Tpcc
-        | BenchOperation::Import => {
+        BenchOperation::Consume(_) | BenchOperation::Tpcc | BenchOperation::Import => {
             return Err("this operation has its own measurement function".into());
         }
         BenchOperation::BoundedGetOneShard => {

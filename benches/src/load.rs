@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -16,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::data::{key, value};
 use crate::loads::ycsb::YcsbWorkload;
 use crate::schedule::Arrivals;
-use crate::system::{ChangelogPosition, Locking, System};
+use crate::system::{Locking, System};
 use crate::{KEYS, Result};
 
 /// The largest latency that a histogram can store. Longer latencies are recorded as this value. Histograms
@@ -32,8 +31,6 @@ pub struct Load {
     pub clients: usize,
     /// The range of key numbers from which clients choose a random one for each operation.
     pub keys: Range<u64>,
-    /// The changelog position from which the consumers catch up.
-    pub from: Option<ChangelogPosition>,
     /// The fixed rate of all clients together. If `None`, clients don't wait between operations.
     pub ops_per_s: Option<f64>,
     /// How the operations of a fixed rate are distributed over time.
@@ -49,7 +46,6 @@ impl Load {
             operation,
             clients,
             keys: 0..KEYS,
-            from: None,
             ops_per_s: None,
             arrivals: Arrivals::Even,
             setup: "",
@@ -101,12 +97,6 @@ pub enum BenchOperation {
     GetWithSlowNode,
     /// Writes to random keys, while this number of consumers receive them.
     Consume(usize),
-    /// Catching up on many earlier writes, with this number of consumers.
-    CatchUp(usize),
-    /// Writes and queries with indexes.
-    Indexes(IndexLoad),
-    /// Sagas with this number of steps.
-    Sagas(u32),
     /// Transactions that write a key of their own in one shard, and add to a counter in another shard. All
     /// clients use the same counter.
     SharedCounter,
@@ -157,16 +147,6 @@ impl BenchOperation {
             Self::GetWithSlowNode => "get, one shard, one slow node",
             Self::Consume(1) => "consume puts, 1 consumer",
             Self::Consume(_) => "consume puts, 10 consumers",
-            Self::CatchUp(1) => "catch up, 1 consumer",
-            Self::CatchUp(_) => "catch up, 10 consumers",
-            Self::Indexes(IndexLoad::Puts(0)) => "put of JSON, no index",
-            Self::Indexes(IndexLoad::Puts(1)) => "put of JSON, 1 index",
-            Self::Indexes(IndexLoad::Puts(_)) => "put of JSON, 5 indexes",
-            Self::Indexes(IndexLoad::OwnWrites(1)) => "query own write at 80 % load, 1 index",
-            Self::Indexes(IndexLoad::OwnWrites(_)) => "query own write at 80 % load, 5 indexes",
-            Self::Indexes(IndexLoad::CatchUp) => "index catches up",
-            Self::Sagas(1) => "saga of one step",
-            Self::Sagas(_) => "saga of ten steps",
             Self::Increment(Locking::Never) => "increment of 1 key, optimistic",
             Self::Increment(Locking::Automatic) => "increment of 1 key, automatic locks",
             Self::Increment(Locking::Explicit) => "increment of 1 key, locking read",
@@ -232,33 +212,21 @@ pub fn histogram() -> Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)?)
 }
 
+/// Writes a random value to each key.
 pub async fn write_all_keys(system: &System) -> Result<()> {
-    write_round_robin(system, LOADING_CLIENTS, KEYS, |_, random| value(random)).await
-}
-
-/// Makes `count` writes, which go through all keys in order. After the last key, they continue with the first
-/// key. `value` creates the value of each write from the number of the write.
-pub async fn write_round_robin(
-    system: &System,
-    clients: usize,
-    count: u64,
-    value: fn(u64, &mut SmallRng) -> Bytes,
-) -> Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     let mut writing: JoinSet<Result<()>> = JoinSet::new();
-    for client in 0..clients {
+    for client in 0..LOADING_CLIENTS {
         let system = system.clone();
         let next = next.clone();
         writing.spawn(async move {
             let mut random = SmallRng::seed_from_u64(client as u64);
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= count {
+                if number >= KEYS {
                     return Ok(());
                 }
-                system
-                    .put(client, key(number % KEYS), value(number, &mut random))
-                    .await?;
+                system.put(client, key(number), value(&mut random)).await?;
             }
         });
     }
@@ -279,15 +247,4 @@ pub fn new_measurement() -> Result<Measurement> {
         errors: 0,
         took,
     })
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum IndexLoad {
-    /// Clients write to random keys, while this number of indexes exists.
-    Puts(usize),
-    /// One client repeatedly writes a row, and then queries an index. The result must reflect this write.
-    /// Meanwhile, other clients write at 80 % of their maximum rate, and this number of indexes exists.
-    OwnWrites(usize),
-    /// One index processes many changes that were made while it was halted.
-    CatchUp,
 }

@@ -38,10 +38,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use options::{BenchOptions, BenchSection};
 use report::Results;
 use sections::overview::{grpc_client, sharded_postgres};
-use sections::{
-    compare, failover, growth, overview, queue, reclaim, resize, run, scale, search, sink, tpcc,
-    transactions,
-};
+use sections::{compare, failover, growth, overview, resize, run, scale, tpcc, transactions, wide};
 use stolen_time::CoreTimes;
 
 /// The size of each value, in bytes.
@@ -101,7 +98,8 @@ async fn main() -> ExitCode {
 async fn run(args: &Args) -> Result<()> {
     let options = &args.options;
     std::fs::create_dir_all(&args.out)?;
-    let etcd_version = servers::etcd_version(&options.etcd)?;
+    // Without etcd, only the sections that compare with it fail.
+    let etcd_version = servers::etcd_version(&options.etcd).ok();
     let mut all_targets = Vec::new();
     let mut failures = Vec::new();
     let mut has_results = false;
@@ -125,7 +123,7 @@ async fn run(args: &Args) -> Result<()> {
             println!("{}", results.text());
             let mut json = results.json(options);
             json["stolen_percent"] = stolen_percent.into();
-            json["etcd_version"] = etcd_version.as_str().into();
+            json["etcd_version"] = etcd_version.as_deref().into();
             json["targets"] = targets::json(&targets).into();
             json["error"] = error.clone().into();
             write_json(&args.out, &format!("{name}.json"), &json)?;
@@ -162,18 +160,13 @@ async fn measure(
         BenchSection::Operations => run::all(options, results).await,
         BenchSection::Curve => compare::curve(options, results).await,
         BenchSection::EtcdApi => compare::etcd_api(options, results).await,
-        BenchSection::Sagas => compare::sagas(options, results).await,
         BenchSection::Delay => compare::delay(options, results).await,
         BenchSection::Ycsb => compare::ycsb(options, results).await,
         BenchSection::Tpcc => tpcc::run(options, results).await,
         BenchSection::Transactions => transactions::run(options, results).await,
         BenchSection::FixedRate => compare::fixed_rate(options, results).await,
         BenchSection::Failover => failover::run(options, results).await,
-        BenchSection::Queue => queue::run(options, results).await,
-        BenchSection::Reclaim => reclaim::run(options, results).await,
-        BenchSection::Search => search::run(options, results).await,
-        BenchSection::Snapshot => growth::snapshots(options, results).await,
-        BenchSection::Sink => sink::run(options, results).await,
+        BenchSection::Wide => wide::run(options, results).await,
         BenchSection::Scale => scale::run(options, results).await,
         BenchSection::Resize => resize::run(options, results).await,
         BenchSection::Growth => growth::many_keys(options, results).await,

@@ -5,11 +5,9 @@ pub const NEAR: &str = "2 ms";
 pub const FAR: &str = "20 ms";
 pub const FAR_SHARDED: &str = "20 ms, 6 shards";
 
-// The sections `growth` and `snapshot`.
+// The section `growth`.
 pub const LOG_MIB: &str = "Raft log after the import, MiB";
 pub const MEMORY_MIB: &str = "peak memory, MiB";
-pub const SNAPSHOT_RATIO: &str =
-    "bytes read for the snapshot of one of 64 shards, ratio to its size";
 pub const MEMORY_LIMIT_MIB: u32 = 384;
 pub const CLIENTS: usize = 256;
 
@@ -37,27 +35,6 @@ pub const CUT_LEADER: FailoverMetrics = FailoverMetrics {
 };
 pub const LOCKED_KEYS_MS: &str =
     "killed coordinator: time until all its keys are written again, ms";
-
-// The section `queue`.
-pub const WORKER_RATIO: &str = "jobs of 10 ms with eight workers, ratio to one";
-pub const REPEATED_JOBS: &str = "jobs that were started more than once";
-pub const EXPIRY_RATE: &str = "expired keys deleted per second";
-
-// The section `reclaim`.
-pub const QUEUE_RATIO: &str =
-    "time to read the head of a queue after 150,000 deletions, ratio to a new queue";
-pub const SPACE_PERCENT: &str = "disk space of a deleted prefix of 300 MB after the retention, %";
-
-/// The disk space is measured when it has fallen below this share, or after a timeout.
-pub const SPACE_LIMIT_PERCENT: f64 = 10.0;
-
-// The section `search`.
-pub const SEARCH_BUILD_RATIO: &str = "CPU time to build a text index, ratio to FTS5";
-pub const SEARCH_SIZE_RATIO: &str = "size of a text index, ratio to FTS5";
-pub const SEARCH_TIME_RATIO: &str = "median time for ten ranked hits for two words, ratio to FTS5";
-
-// The section `sink`.
-pub const SINK_RATIO: &str = "rate of the snapshot of a PostgreSQL sink, ratio to psql's copy";
 
 // The section `operations`.
 pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";

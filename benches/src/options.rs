@@ -15,18 +15,13 @@ pub enum BenchSection {
     Operations,
     Curve,
     EtcdApi,
-    Sagas,
     Delay,
     Ycsb,
     Tpcc,
     Transactions,
     FixedRate,
     Failover,
-    Queue,
-    Reclaim,
-    Search,
-    Snapshot,
-    Sink,
+    Wide,
     Growth,
     Scale,
     Resize,
@@ -70,7 +65,7 @@ pub struct BenchOptions {
     /// An older kvorum binary, which the sections that compare kvorum with itself also measure.
     #[arg(long, value_name = "FILE")]
     pub baseline: Option<PathBuf>,
-    /// A Python interpreter that has the packages kvorum and psycopg, for the section `overview`.
+    /// A Python interpreter that has the packages kvorum, psycopg and temporalio, for the sections `overview` and `wide`.
     #[arg(long, value_name = "FILE")]
     pub python: Option<PathBuf>,
     /// The number of independent client processes in the section `overview`.
@@ -97,9 +92,6 @@ pub struct BenchOptions {
     /// The number of keys in the section `growth`. The default is 8000000.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1000..))]
     growth_keys: Option<u64>,
-    /// Debian's file Translation-en, for the section `search`, which runs only with this option.
-    #[arg(long, value_name = "FILE")]
-    pub descriptions: Option<PathBuf>,
     /// The number of warehouses in the section `tpcc`.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(i64).range(1..=64))]
     pub warehouses: i64,

@@ -13,6 +13,7 @@ use crate::costs::Costs;
 use crate::load::{self, BenchOperation, Load, Measurement};
 use crate::options::BenchOptions;
 use crate::sections::overview::OverviewTable;
+use crate::sections::wide::WideTable;
 use crate::servers::{Servers, own_cpu_time};
 use crate::system::{ReadTarget, System};
 use crate::{KEYS, Result, VALUE_BYTES, pauses};
@@ -25,6 +26,7 @@ pub struct Results {
     /// The results that don't belong to a load, with one value for each round.
     metrics: BTreeMap<String, Vec<f64>>,
     pub overview: OverviewTable,
+    pub wide: WideTable,
     pub postgres_version: Option<String>,
 }
 
@@ -341,6 +343,10 @@ impl Results {
         if !self.overview.is_empty() {
             lines.push(self.overview.text());
         }
+        if !self.wide.is_empty() {
+            // The table of the targets shows the metrics.
+            return self.wide.text();
+        }
         if self.cells.keys().any(|row| row.operation.reads_one_shard()) {
             lines.push(format!(
                 "one shard: the shard with the most keys; L is its leader. in turn: each read uses the next \
@@ -370,6 +376,7 @@ impl Results {
             .cells()
             .map(|(row, cell)| cell_json(row, cell))
             .chain(self.overview.json())
+            .chain(self.wide.json())
             .collect();
         json!({
             "rounds": options.rounds(),

@@ -37,6 +37,7 @@ pub struct ServerSetup {
     pub environment: Vec<(&'static str, String)>,
     /// Whether the nodes serve etcd's API. The program of `scripts/bench build` lacks it.
     pub serves_etcd: bool,
+    pub serves_temporal: bool,
 }
 
 impl ServerSetup {
@@ -49,6 +50,7 @@ impl ServerSetup {
             round_trip: None,
             environment: Vec::new(),
             serves_etcd: true,
+            serves_temporal: false,
         }
     }
 }
@@ -79,6 +81,7 @@ pub struct Servers {
     options: Vec<NodeOptions>,
     environment: Vec<(&'static str, String)>,
     serves_etcd: bool,
+    serves_temporal: bool,
     removed_nodes: usize,
     /// The peak memory of the processes that were killed.
     killed_peak_kib: u64,
@@ -105,10 +108,6 @@ impl Drop for Servers {
                 eprintln!("{}: {error}", self.program.display());
             } else if let Err(error) = stop(process, saves_counts) {
                 eprintln!("process {} can't be stopped: {error}", process.id());
-            }
-            // libfaketime leaves these files behind. They don't exist if the process has not used it.
-            for name in ["faketime_shm", "sem.faketime_sem"] {
-                let _ = fs::remove_file(format!("/dev/shm/{name}_{}", process.id()));
             }
         }
     }
@@ -145,6 +144,7 @@ impl Servers {
             options: Vec::new(),
             environment: Vec::new(),
             serves_etcd: true,
+            serves_temporal: false,
             removed_nodes: 0,
             killed_peak_kib: 0,
             ports: Ports::default(),
@@ -159,6 +159,7 @@ impl Servers {
         let mut servers = Self::new(program)?;
         servers.environment.clone_from(&setup.environment);
         servers.serves_etcd = setup.serves_etcd;
+        servers.serves_temporal = setup.serves_temporal;
         servers.start_nodes(setup.nodes, setup.round_trip).await?;
         let sample = servers.dir.path().join("sample-keys").display().to_string();
         fs::write(&sample, sample_keys(setup.keys))?;
@@ -275,30 +276,6 @@ impl Servers {
         Ok(())
     }
 
-    /// Restarts a single node of kvorum gracefully, so that it writes all rows to files. Returns its CPU time and the
-    /// size of its store when it stopped.
-    pub async fn flush_and_restart(&mut self) -> Result<(Duration, u64)> {
-        let pid = self
-            .pids()
-            .next()
-            .and_then(|pid| Pid::from_raw(pid.cast_signed()))
-            .ok_or("there is no node")?;
-        let mut cpu_time = self.cpu_time()?;
-        let began = tokio::time::Instant::now();
-        kill_process(pid, Signal::TERM)?;
-        while self.check_running().is_ok() {
-            if began.elapsed() > TIMEOUT {
-                return Err(format!("the node has not stopped within {TIMEOUT:?}").into());
-            }
-            // The process may have just exited.
-            cpu_time = self.cpu_time().unwrap_or(cpu_time);
-            sleep(Duration::from_millis(2)).await;
-        }
-        let size_bytes = self.read_directory("store")?;
-        self.processes[0] = self.spawn_node(&self.options[0]).await?;
-        Ok((cpu_time, size_bytes))
-    }
-
     /// Kills a node of kvorum, and deletes its data.
     pub fn destroy_node(&mut self, node: u64) -> Result<()> {
         let at = self.kill_node(node)?;
@@ -344,7 +321,10 @@ impl Servers {
                 advertise: Some(node.advertise),
                 http: Some(node.http.clone()),
                 etcd: self.serves_etcd.then(|| node.etcd.clone()),
-                temporal: None,
+                temporal: self
+                    .serves_temporal
+                    .then(|| self.ports.reserve())
+                    .transpose()?,
                 join: self.endpoints.clone(),
             };
             let process = self.spawn_node(&options).await?;
@@ -471,7 +451,12 @@ impl Servers {
             .await
     }
 
-    fn pids(&self) -> impl Iterator<Item = u32> {
+    /// Returns the address of Temporal's API on the first node.
+    pub fn temporal_endpoint(&self) -> Option<&str> {
+        self.options.first()?.temporal.as_deref()
+    }
+
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
         self.processes.iter().map(Process::id)
     }
 

@@ -253,23 +253,6 @@ impl System {
         Ok(())
     }
 
-    /// Returns the current end of the changelog. A consumer that starts there receives only later writes.
-    pub async fn position(&self) -> Result<ChangelogPosition> {
-        match self {
-            Self::Kvorum(clients, _) => Ok(ChangelogPosition::Timestamp(
-                clients[0].timestamp().await?.0,
-            )),
-            Self::Etcd(clients, _) => {
-                let status = clients[0].maintenance_client().status().await?;
-                let revision = status.header().map(etcd_client::ResponseHeader::revision);
-                Ok(ChangelogPosition::Revision(
-                    revision.ok_or("etcd's status doesn't contain its revision")? + 1,
-                ))
-            }
-            Self::EmptyCalls(_) => Err("the changelog can't be measured with empty calls".into()),
-        }
-    }
-
     /// Writes a value to two keys in one transaction. Returns the number of attempts.
     pub async fn put_two(&self, client: usize, keys: [String; 2], value: Bytes) -> Result<u32> {
         match self {
@@ -385,11 +368,4 @@ pub async fn etcd_leader(endpoints: &[String]) -> Result<usize> {
         }
     }
     Err("etcd has no leader".into())
-}
-
-/// A position in the changelog of kvorum or in the history of etcd.
-#[derive(Clone, Copy, Debug)]
-pub enum ChangelogPosition {
-    Timestamp(u64),
-    Revision(i64),
 }

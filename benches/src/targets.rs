@@ -2,7 +2,7 @@
 //!
 //! Most metrics are computed for each round, and the median of all rounds is compared with the target. For a
 //! ratio, both metrics are from the same round, so that other load on the machine affects both of them. Only
-//! the CPU time of idle nodes, the memory, and the metrics of imports are measured once.
+//! the CPU time of idle nodes, the memory, and the rows of the section `wide` are measured once.
 //!
 //! ```text
 //! round   etcd    kvorum   ratio
@@ -15,20 +15,17 @@ use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
 use crate::load::BenchOperation::{
-    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, SharedCounter, TxnOneShard,
-    TxnTwoShards,
+    Consume, EmptyCall, Get, Increment, Put, SharedCounter, TxnOneShard, TxnTwoShards,
 };
-use crate::load::{IndexLoad, Load};
+use crate::load::Load;
 use crate::metrics::{
     CLIENTS, CUT_LEADER, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT,
     IMBALANCE_PERCENT, KILLED_LEADER, LOG_MIB, LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED,
-    NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT, RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO,
-    SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT,
-    SPACE_PERCENT, STOPPED_LEADER, WORKER_RATIO,
+    NEAR, NEW, RESENT_PERCENT, RESIZE_MEMORY_MIB, STOPPED_LEADER,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
-use crate::sections::{overview, transactions};
+use crate::sections::{overview, transactions, wide};
 use crate::system::{Locking, ReadTarget};
 use Limit::{AtLeast, AtMost};
 
@@ -157,7 +154,7 @@ impl Target {
 }
 
 /// Formats a number with at most three decimals.
-fn short(value: f64) -> String {
+pub fn short(value: f64) -> String {
     match value {
         100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),
@@ -192,31 +189,15 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
                 |goal: &transactions::Goal| Target::named(&goal.name(), AtMost(goal.limit));
             transactions::GOALS.iter().map(target).collect()
         }
-        BenchSection::Queue => {
-            vec![
-                Target::named(WORKER_RATIO, AtLeast(5.0)),
-                Target::named(REPEATED_JOBS, AtMost(0.0)),
-            ]
+        BenchSection::Wide => {
+            let limits = wide::targets().into_iter();
+            limits
+                .map(|(name, limit)| Target::named(&name, limit))
+                .collect()
         }
-        BenchSection::Reclaim => vec![
-            Target::named(QUEUE_RATIO, AtMost(2.0)),
-            Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)),
-        ],
-        BenchSection::Search if options.descriptions.is_none() => Vec::new(),
-        BenchSection::Search => vec![
-            Target::named(SEARCH_BUILD_RATIO, AtMost(3.0)),
-            Target::named(SEARCH_SIZE_RATIO, AtMost(1.5)),
-            Target::named(SEARCH_TIME_RATIO, AtMost(2.0)),
-        ],
-        BenchSection::Sink => vec![Target::named(SINK_RATIO, AtLeast(0.5))],
-        BenchSection::Snapshot => {
-            vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0))]
+        BenchSection::Curve | BenchSection::Ycsb | BenchSection::Tpcc | BenchSection::FixedRate => {
+            Vec::new()
         }
-        BenchSection::Sagas
-        | BenchSection::Curve
-        | BenchSection::Ycsb
-        | BenchSection::Tpcc
-        | BenchSection::FixedRate => Vec::new(),
     }
 }
 
@@ -232,9 +213,6 @@ fn operation_targets() -> Vec<Target> {
             TargetSource::Own(metric, load),
         )
     };
-    let json_puts = |indexes| Load::new(Indexes(IndexLoad::Puts(indexes)), 64);
-    let with_indexes =
-        |indexes| TargetSource::Ratio(RATE, json_puts(indexes), "kvorum", json_puts(0));
     let attempts: RoundMetric = |round| (round.attempts_per_op * TRANSACTIONS).round();
     let [optimistic, locking] = [Locking::Never, Locking::Explicit].map(Increment);
     vec![
@@ -253,16 +231,6 @@ fn operation_targets() -> Vec<Target> {
             RATE,
             Load::new(Get, 64),
             AtLeast(0.75),
-        ),
-        Target::new(
-            "puts with five indexes, ratio to none",
-            AtLeast(0.7),
-            with_indexes(5),
-        ),
-        Target::new(
-            "puts with one index, ratio to none",
-            AtLeast(0.9),
-            with_indexes(1),
         ),
         etcd(
             "p50 latency of a put",
@@ -315,13 +283,6 @@ fn operation_targets() -> Vec<Target> {
             Consume(1),
             64,
             AtMost(5.0),
-        ),
-        own(
-            "imported records per second",
-            RATE,
-            Import,
-            1,
-            AtLeast(60_000.0),
         ),
         Target::named(IDLE_PERCENT, AtMost(1.0)),
     ]

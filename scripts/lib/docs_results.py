@@ -38,14 +38,7 @@ OPERATIONS = {
     "rmw, 1 key": "read-modify-write, one key",
     "consume puts, 1 consumer": "change delivered to one subscriber",
     "consume puts, 10 consumers": "change delivered, total of ten subscribers",
-    "catch up, 1 consumer": "old change read by one subscriber",
-    "catch up, 10 consumers": "old change read, total of ten subscribers",
-    "put of JSON, no index": "put of JSON, no index",
-    "put of JSON, 1 index": "put of JSON, one index",
-    "put of JSON, 5 indexes": "put of JSON, five indexes",
-    "saga of ten steps": "saga of ten steps",
     "txn with a shared counter, 2 shards": "transaction over two shards, with a shared counter",
-    "import": "imported record",
 }
 # The title of each part of the benchmark, and its loads.
 PARTS = {
@@ -61,7 +54,7 @@ PARTS = {
     "ycsb": ("YCSB", {f"YCSB {letter}": f"YCSB {letter}" for letter in "ABCDEF"}),
 }
 # The parts that don't compare maximum rates. Their results are on the page BENCHMARKS.
-OTHER_PARTS = ["tpcc", "transactions", "fixed_rate", "growth", "failover", "reclaim", "queue", "search", "snapshot", "sink", "scale", "resize"]
+OTHER_PARTS = ["tpcc", "transactions", "fixed_rate", "growth", "failover", "scale", "resize"]
 COST_PARTS = ["scale", "resize"]
 # The fields that only the rows of COST_PARTS have, and their headings.
 COSTS = {"busiest_cpu_us": "Busiest node, µs", "entries": "Entries", "messages": "Messages", "syncs": "Syncs"}
@@ -91,7 +84,7 @@ def pairs(results, name):
 
 
 def has_latency(row):
-    return bool(row) and not row["operation"].startswith(("catch up", "import"))
+    return bool(row) and not row["operation"].startswith("import")
 
 
 def rate(row):
@@ -136,7 +129,7 @@ def bench_tables(results):
             blocks.append(f"Failed operations: {errors[0]:,} in kvorum, and {errors[1]:,} in etcd.")
         if memory := results[name]["peak_memory_kib"]:
             peaks = f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB."
-            blocks.append(paragraph(f"{peaks} Only kvorum also ran indexes, sagas and the import."))
+            blocks.append(paragraph(peaks))
     return "\n\n".join(blocks)
 
 

@@ -1,5 +1,4 @@
-//! Measures changelog consumers in two situations: while clients are writing, and while the consumers catch
-//! up on many earlier writes.
+//! Measures changelog consumers while clients are writing.
 //!
 //! The latency of a delivery is the time from the acknowledgement of a write until a consumer receives its
 //! value. Each value begins with the number of its write, so that the consumer can look up the time of the
@@ -10,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum::client::{ChangeEvent, ChangeStream, Since, SubscribeOptions, Timestamp};
+use kvorum::client::{ChangeEvent, ChangeStream, SubscribeOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::task::JoinSet;
@@ -18,15 +17,13 @@ use tokio::time::Instant;
 
 use crate::data::key;
 use crate::load::{self, Load, Measurement};
-use crate::system::{ChangelogPosition, System};
+use crate::system::System;
 use crate::{KEYS, Result, VALUE_BYTES};
 
 const PREFIX: &str = "bench/";
 /// The maximum number of writes whose delivery latency is recorded in a measurement. Later writes are
 /// ignored.
 const MAX_WRITES: usize = 1 << 20;
-/// The number of writes that the consumers have to catch up on.
-const BACKLOG: u64 = 30_000;
 /// How long a consumer waits for its next delivery. After this time, the measurement fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -36,26 +33,13 @@ enum EventStream {
 }
 
 impl EventStream {
-    async fn open(
-        system: &System,
-        consumer: usize,
-        from: Option<ChangelogPosition>,
-    ) -> Result<Self> {
+    async fn open(system: &System, consumer: usize) -> Result<Self> {
         match system {
-            System::Kvorum(clients, _) => {
-                let since = match from {
-                    Some(ChangelogPosition::Timestamp(ts)) => Since::Timestamp(Timestamp(ts)),
-                    _ => Since::Now,
-                };
-                Ok(Self::Kvorum(clients[0].subscribe(
-                    SubscribeOptions::prefix(PREFIX).since(since),
-                )?))
-            }
+            System::Kvorum(clients, _) => Ok(Self::Kvorum(
+                clients[0].subscribe(SubscribeOptions::prefix(PREFIX))?,
+            )),
             System::Etcd(clients, _) => {
-                let mut options = etcd_client::WatchOptions::new().with_prefix();
-                if let Some(ChangelogPosition::Revision(revision)) = from {
-                    options = options.with_start_revision(revision);
-                }
+                let options = etcd_client::WatchOptions::new().with_prefix();
                 let mut client = clients[consumer % clients.len()].clone();
                 Ok(Self::Etcd(client.watch(PREFIX, Some(options)).await?))
             }
@@ -123,7 +107,7 @@ pub async fn measure_live(
     let done = Arc::new(AtomicBool::new(false));
     let mut running = JoinSet::new();
     for consumer in 0..consumers {
-        let stream = EventStream::open(system, consumer, None).await?;
+        let stream = EventStream::open(system, consumer).await?;
         running.spawn(consume(stream, times.clone(), done.clone()));
     }
     // Give all subscriptions time to begin. Otherwise, some consumers would miss the first writes.
@@ -202,45 +186,4 @@ async fn consume(
             .map_err(|_| "a consumer received nothing within the time limit")??;
     }
     Ok(latencies)
-}
-
-/// Makes the writes that the consumers will catch up on, and returns the changelog position before them.
-pub async fn write_backlog(system: &System, clients: usize) -> Result<ChangelogPosition> {
-    let position = system.position().await?;
-    load::write_round_robin(system, clients, BACKLOG, value).await?;
-    Ok(position)
-}
-
-/// Measures how fast `consumers` consumers receive the writes of [`write_backlog`].
-///
-/// The writes were acknowledged before the measurement began, so their delivery latency would say nothing
-/// about the consumers. The average time per value is recorded instead.
-pub async fn catch_up(system: &System, load: &Load, consumers: usize) -> Result<Measurement> {
-    let from = load.from.ok_or("there is no backlog to catch up with")?;
-    let began = Instant::now();
-    let mut running: JoinSet<Result<u64>> = JoinSet::new();
-    for consumer in 0..consumers {
-        let system = system.clone();
-        running.spawn(async move {
-            let mut stream = EventStream::open(&system, consumer, Some(from)).await?;
-            let mut received = 0;
-            while received < BACKLOG {
-                let next = tokio::time::timeout(TIMEOUT, stream.next(|_| ())).await;
-                received +=
-                    next.map_err(|_| "a consumer received nothing within the time limit")??;
-            }
-            Ok(received)
-        });
-    }
-    let mut measured = load::new_measurement()?;
-    while let Some(received) = running.join_next().await {
-        measured.attempts += received??;
-    }
-    measured.took = began.elapsed();
-    // The average time that one consumer needed for a value. `attempts` is the total number of values that
-    // the consumers received.
-    let each_us =
-        (measured.took.as_micros() as u64 * consumers as u64 / measured.attempts.max(1)).max(1);
-    measured.latencies.record_n(each_us, measured.attempts)?;
-    Ok(measured)
 }

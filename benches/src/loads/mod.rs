@@ -2,6 +2,4 @@
 
 pub mod consumers;
 pub mod import;
-pub mod indexes;
-pub mod sagas;
 pub mod ycsb;

@@ -8,7 +8,7 @@ use kvorum::client::ReadPolicy;
 use crate::Result;
 use crate::clients::measure;
 use crate::load::BenchOperation::{
-    EmptyCall, Get, Increment, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb,
+    EmptyCall, Get, Increment, Put, SharedCounter, TxnTwoShards, Ycsb,
 };
 use crate::load::{self, Load};
 use crate::loads::ycsb::YcsbWorkload;
@@ -206,27 +206,6 @@ async fn wait_for_placement(servers: &Servers) -> Result<()> {
     }
     eprintln!("kvorum's leaders are still on different nodes");
     Ok(())
-}
-
-/// Compares sagas with those of the baseline. Measures nothing without a baseline.
-pub async fn sagas(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let loads = options.select(BenchSection::Sagas, "", [(Sagas(10), 64)]);
-    if loads.is_empty() {
-        return Ok(());
-    }
-    let Some(baseline) = &options.baseline else {
-        return Ok(());
-    };
-    let clusters = [
-        ComparedCluster::kvorum(
-            "kvorum",
-            &options.kvorum,
-            ServerSetup::new(3, options.shards),
-        )
-        .await?,
-        ComparedCluster::kvorum("baseline", baseline, ServerSetup::new(3, options.shards)).await?,
-    ];
-    run_interleaved(options, &clusters, &loads, results).await
 }
 
 /// Measures transactions that write to two of eight shards, and all add to the same counter.

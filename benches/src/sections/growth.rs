@@ -9,15 +9,14 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::measure;
-use crate::data::value;
-use crate::load::{self, BenchOperation, Load};
+use crate::load::{BenchOperation, Load};
 use crate::loads::import;
-use crate::metrics::{CLIENTS, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB, SNAPSHOT_RATIO};
+use crate::metrics::{CLIENTS, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB};
 use crate::options::{BenchOptions, BenchSection};
 use crate::report::{Results, with_cpu_time};
 use crate::sections::compare::ComparedCluster;
-use crate::servers::{ServerSetup, Servers, wait_for};
-use crate::{KEYS, Result, VALUE_BYTES};
+use crate::servers::{ServerSetup, Servers};
+use crate::{Result, VALUE_BYTES};
 
 /// With the shards for the system, for indexes and for sagas, the node has seven replicas.
 const USER_SHARDS: u32 = 4;
@@ -25,10 +24,6 @@ const USER_SHARDS: u32 = 4;
 /// Rounds with many keys are this much longer than others. In a short round, a build may not write enough to start a
 /// compaction, which is a large part of the cost of a put.
 const LENGTH_FACTOR: u32 = 5;
-
-const SNAPSHOT_SHARDS: u32 = 64;
-/// How often each key is written before the snapshots are sent.
-const VERSIONS: u64 = 5;
 
 /// The time that an idle node has to purge its Raft log before the log is measured.
 const PURGE_TIME: Duration = Duration::from_secs(3);
@@ -146,43 +141,4 @@ pub async fn wait_until_idle(servers: &Servers) -> Result<()> {
         }
     }
     Err(format!("the node is still busy {IDLE_TIMEOUT:?} after the load has ended").into())
-}
-
-/// Measures how much a node reads while it sends the first of its shards to a new node.
-pub async fn snapshots(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    if !options.selects(BenchSection::Snapshot, SNAPSHOT_RATIO) {
-        return Ok(());
-    }
-    let shard_bytes = VERSIONS * KEYS * VALUE_BYTES as u64 / u64::from(SNAPSHOT_SHARDS);
-    for round in 1..=options.rounds() {
-        eprintln!("round {round} of {}: snapshots", options.rounds());
-        let ComparedCluster {
-            system,
-            mut servers,
-            ..
-        } = ComparedCluster::kvorum(
-            "kvorum",
-            &options.kvorum,
-            ServerSetup::new(1, SNAPSHOT_SHARDS),
-        )
-        .await?;
-        servers.pause_placement().await?;
-        load::write_round_robin(&system, 1024, VERSIONS * KEYS, |_, random| value(random)).await?;
-        servers.add_node().await?;
-        servers
-            .command(&["cluster", "settings", "--replicas", "2", "--max-moves", "1"])
-            .await?;
-        let ratio = wait_for("the snapshots of several shards", async || {
-            let names = [
-                "kvorum_snapshot_read_bytes_total",
-                "kvorum_snapshot_sent_bytes_total",
-            ];
-            let [Some(read), Some(sent)] = servers.metrics(0, names).await? else {
-                return Ok(None);
-            };
-            Ok((sent >= 3 * shard_bytes).then_some(read as f64 / sent as f64))
-        });
-        results.add_metric(SNAPSHOT_RATIO, ratio.await?);
-    }
-    Ok(())
 }

@@ -7,8 +7,7 @@ use tokio::time::Instant;
 
 use crate::clients::measure;
 use crate::hot::{HotShard, Leaders};
-use crate::load::{self, BenchOperation, Contention, IndexLoad, Load};
-use crate::loads::{consumers, import, indexes};
+use crate::load::{self, BenchOperation, Contention, Load};
 use crate::metrics::IDLE_PERCENT;
 use crate::options::{BenchOptions, BenchSection};
 use crate::report::{BenchRow, Results, RoundResult, with_cpu_time};
@@ -68,9 +67,8 @@ async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Re
         |operation, clients| options.selects(section, &Load::new(operation, clients).name());
     let loads = options.select(section, "", loads(!options.quick));
     let with_slow_node = is_selected(BenchOperation::GetWithSlowNode, MANY_CLIENTS);
-    let with_import = is_selected(BenchOperation::Import, 1);
     let with_idle = options.selects(section, IDLE_PERCENT);
-    if loads.is_empty() && !with_slow_node && !with_import && !with_idle {
+    if loads.is_empty() && !with_slow_node && !with_idle {
         return Ok(());
     }
     let kvorum = Servers::kvorum(&options.kvorum, ServerSetup::new(3, options.shards)).await?;
@@ -96,10 +94,6 @@ async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Re
         eprintln!("round {round} of {slow_rounds}: one slow node, {MANY_CLIENTS} clients");
         run.measure_slow_node().await?;
         tokio::time::sleep(RECOVERY_TIME).await;
-    }
-    if with_import {
-        run.measure_import(if options.quick { 50_000 } else { 1_000_000 })
-            .await?;
     }
     // The peak memory depends on the measured loads. Report it only if all loads were measured, so that it
     // can be compared between runs.
@@ -148,23 +142,6 @@ fn loads(with_max_clients: bool) -> Vec<(BenchOperation, usize)> {
     loads.push((BenchOperation::Consume(1), 1));
     for consumers in [1, 10] {
         loads.push((BenchOperation::Consume(consumers), MANY_CLIENTS));
-        loads.push((BenchOperation::CatchUp(consumers), MANY_CLIENTS));
-    }
-    loads.extend([0, 1, 5].map(|indexes| {
-        (
-            BenchOperation::Indexes(IndexLoad::Puts(indexes)),
-            MANY_CLIENTS,
-        )
-    }));
-    loads.extend([1, 5].map(|indexes| {
-        (
-            BenchOperation::Indexes(IndexLoad::OwnWrites(indexes)),
-            MANY_CLIENTS,
-        )
-    }));
-    loads.push((BenchOperation::Indexes(IndexLoad::CatchUp), MANY_CLIENTS));
-    for steps in [1, 10] {
-        loads.extend([1, MANY_CLIENTS].map(|clients| (BenchOperation::Sagas(steps), clients)));
     }
     loads.push((BenchOperation::GetOneShard, MANY_CLIENTS));
     if with_max_clients {
@@ -215,7 +192,6 @@ impl<'a> Run<'a> {
                 ]
             }
             BenchOperation::BoundedGetOneShard => vec![&self.balanced, &self.etcd_round_robin],
-            BenchOperation::Indexes(_) | BenchOperation::Sagas(_) => vec![&self.leader],
             _ if operation.compares_with_empty_calls() => {
                 vec![&self.leader, &self.etcd, &self.empty_calls]
             }
@@ -264,10 +240,7 @@ impl<'a> Run<'a> {
     }
 
     /// Measures a load on one system. `slow` is the node that is paused repeatedly during the measurement.
-    async fn measure(&mut self, system: &System, mut load: Load, slow: Option<u64>) -> Result<()> {
-        if let BenchOperation::CatchUp(_) = load.operation {
-            load.from = Some(consumers::write_backlog(system, load.clients).await?);
-        }
+    async fn measure(&mut self, system: &System, load: Load, slow: Option<u64>) -> Result<()> {
         let servers = match system {
             System::Kvorum(..) | System::EmptyCalls(_) => self.kvorum_servers,
             System::Etcd(..) => self.etcd_servers,
@@ -291,16 +264,6 @@ impl<'a> Run<'a> {
                 ..measured
             },
         )
-    }
-
-    async fn measure_import(&mut self, records: u64) -> Result<()> {
-        eprintln!("import of {records} records");
-        let file = import::write_file(records, indexes::row)?;
-        let import = import::measure(self.kvorum_servers, file.path(), "import/", records);
-        let measured = with_cpu_time(self.kvorum_servers, import).await?;
-        let load = self.load(BenchOperation::Import, 1);
-        self.results
-            .add(BenchRow::new(&load, &self.leader), measured)
     }
 
     async fn leaders(&self) -> Result<Leaders> {
