@@ -61,7 +61,7 @@ pub fn all() -> Vec<Row> {
         Row::new(PUT_ALONE, &[Rust], 400, async |t| keys::put(t, SMALL_BYTES, 1).await),
         Row::new("put beside 1,000 idle subscriptions", &[Rust, Grpc, Etcd], 400, async |t| changes::idle(t, 100, 1).await)
             .against(CpuOfRust(PUT_ALONE), AtMost(1.2)),
-        Row::new("put beside 10 idle subscriptions of 100 filters", &[Rust, Grpc], 400, async |t| changes::idle(t, 1, 100).await)
+        Row::new("put beside 100 idle subscriptions of 100 filters", &[Rust, Grpc], 400, async |t| changes::idle(t, 10, 100).await)
             .against(CpuOfRust(PUT_ALONE), AtMost(1.2)),
 
         // Indexes.
