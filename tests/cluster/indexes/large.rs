@@ -107,10 +107,11 @@ async fn many_indexes_do_not_all_build_a_large_batch_at_once() {
     reset_peak(node);
     let before = Memory::of(node);
     let row = serde_json::json!({ "tags": Vec::from_iter(0..1000) }).to_string();
-    let write = async |txn: kvorum::client::Transaction| {
-        (0..10).try_for_each(|key| txn.put(format!("row/{key}"), row.clone()))
-    };
-    let written = client.transact(write).await.expect("committed").commit_ts;
+    let write = client.transact(|txn| {
+        let row = row.clone();
+        async move { (0..10).try_for_each(|key| txn.put(format!("row/{key}"), row.clone())) }
+    });
+    let written = write.await.expect("committed").commit_ts;
     for number in 0..INDEXES {
         let query = client
             .with_deadline(Duration::from_secs(120))
