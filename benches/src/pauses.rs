@@ -1,6 +1,5 @@
 //! Pauses a process repeatedly, so that it runs at about half its speed.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -35,7 +34,7 @@ impl Drop for Paused {
 ///
 /// Dropping the future resumes the process. Don't run the future in a separate task: an aborted task drops
 /// its future only some time later, and the process can stay paused until then.
-pub async fn pause_repeatedly(pid: u32) -> Result<Infallible> {
+pub async fn pause_repeatedly(pid: u32) -> Result<!> {
     let pid = i32::try_from(pid)
         .ok()
         .and_then(Pid::from_raw)

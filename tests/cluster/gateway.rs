@@ -1,6 +1,5 @@
 //! Tests deadlines and compression on every port.
 
-use std::convert::Infallible;
 use std::io::{Read, Write};
 
 use bytes::Bytes;
@@ -83,7 +82,7 @@ fn whole(data: impl Into<Bytes>) -> Option<Body> {
 
 fn endless() -> Option<Body> {
     Some(Body::new(StreamBody::new(stream::pending::<
-        Result<Frame<Bytes>, Infallible>,
+        Result<Frame<Bytes>, !>,
     >())))
 }
 

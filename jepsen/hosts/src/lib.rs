@@ -154,7 +154,7 @@ impl TestCluster {
     /// # Errors
     ///
     /// Returns an error if a node cannot be started.
-    pub async fn supervise(&self) -> Result<std::convert::Infallible> {
+    pub async fn supervise(&self) -> Result<!> {
         loop {
             self.restart_crashed()?;
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,6 +1,5 @@
 //! Sends prepared bytes to any port, and reads a reply only as far as the test asks.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 
 use bytes::Bytes;
@@ -218,9 +217,7 @@ async fn send_http2(mut channel: Channel, request: &HostileRequest) -> Result<Re
         Encoding::Query => ("GET", "text/plain", Vec::new()),
     };
     let parts = stream::iter(parts).chain(stream::pending().take(request.stays_open.into()));
-    let body = tonic::body::Body::new(axum::body::Body::from_stream(
-        parts.map(Ok::<_, Infallible>),
-    ));
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(parts.map(Ok::<_, !>)));
     let builder = http::Request::builder()
         .method(verb)
         .uri(request.path_and_query());

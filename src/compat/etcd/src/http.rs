@@ -3,7 +3,6 @@
 //! The port also serves etcd's pages for versions, health and metrics, and checks the origins of requests from
 //! browsers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -283,7 +282,7 @@ fn json_lines(mut lines: MessageStream<Bytes>) -> Body {
             }
         }
     };
-    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
+    Body::new(StreamBody::new(frames.map(Ok::<_, !>)))
 }
 
 fn error_json(status: &Status) -> serde_json::Value {

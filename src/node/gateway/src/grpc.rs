@@ -9,7 +9,6 @@
 //! Handlers take and return encoded messages. So this code is compiled only once, and not for each method.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -227,7 +226,7 @@ fn with_deadline(deadline: Instant, mut replies: MessageStream<Bytes>) -> Messag
 fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
     let body = match replies {
         GrpcReplies::One(reply) if !compresses => {
-            let frames = [Frame::data(reply), success_trailers()].map(Ok::<_, Infallible>);
+            let frames = [Frame::data(reply), success_trailers()].map(Ok::<_, !>);
             Body::new(StreamBody::new(futures::stream::iter(frames)))
         }
         GrpcReplies::One(reply) => {
@@ -263,7 +262,7 @@ fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
             }
         }
     };
-    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
+    Body::new(StreamBody::new(frames.map(Ok::<_, !>)))
 }
 
 fn success_trailers() -> Frame<Bytes> {

@@ -6,7 +6,6 @@
 //!
 //! Each layer is a function that wraps an `inner` service. `Either` lets it return one of two types of futures.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +44,7 @@ type PortRequest = (Box<CallHead>, Body);
 /// An alias for the bounds that all layers share. The services are always ready, so `poll_ready` is never called:
 /// overload is refused during admission, when the caller is known.
 pub trait PortService:
-    Service<PortRequest, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+    Service<PortRequest, Response = Response<Body>, Error = !, Future: Send + 'static>
     + Clone
     + Send
     + 'static
@@ -53,7 +52,7 @@ pub trait PortService:
 }
 
 impl<S: Clone + Send + 'static> PortService for S where
-    S: Service<PortRequest, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+    S: Service<PortRequest, Response = Response<Body>, Error = !, Future: Send + 'static>
 {
 }
 
@@ -65,7 +64,7 @@ pub fn stack(handler: Arc<dyn PortHandler>) -> impl PortService {
         .layer_fn(enforce_deadline)
         .layer_fn(compress_http)
         .service_fn(move |(head, body): PortRequest| {
-            handler.clone().handle(head, body).map(Ok::<_, Infallible>)
+            handler.clone().handle(head, body).map(Ok::<_, !>)
         })
 }
 
@@ -86,7 +85,7 @@ fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> 
         let handled = call.enter(|| inner.call((head, body)));
         call.clone().scope(handled).map(move |Ok(response)| {
             let Some(node) = node else {
-                return Ok::<_, Infallible>(response);
+                return Ok::<_, !>(response);
             };
 
             // A call that was not admitted has no account, so its response counts for the node.
@@ -174,7 +173,7 @@ fn compress_http<S: PortService>(mut inner: S) -> impl PortService {
             if compresses {
                 response = compress_response(response).await;
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         };
         Either::Right(respond.boxed())
     })

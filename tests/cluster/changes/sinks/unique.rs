@@ -1,7 +1,6 @@
 //! The changelog never shows two rows with the same unique value, although expired rows are deleted late.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -105,7 +104,7 @@ async fn the_changelog_has_no_duplicates_of_expired_rows() -> Result<()> {
     });
     client.batch(rows).await?;
     let past = past(&client).await?;
-    let write_expired = async || -> Result<Infallible> {
+    let write_expired = async || -> Result<!> {
         loop {
             for value in values.clone() {
                 client

@@ -1,6 +1,5 @@
 //! The events that a target has refused, as JSON values in the source cluster.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,7 +94,7 @@ impl DeadLetters {
     }
 
     /// Keeps the number in the status up to date, because users delete the dead letters that they have processed.
-    pub(super) async fn keep_counting(&self) -> Result<Infallible> {
+    pub(super) async fn keep_counting(&self) -> Result<!> {
         loop {
             match self.count().await {
                 Err(error) if !is_transient(&error) => return Err(error),

@@ -30,7 +30,6 @@
 //! - A *receipt* describes an untracked target after a write, for example with a sequence number. It is stored with the
 //!   checkpoint, so that the target can later detect that it has lost data.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -166,7 +165,7 @@ impl Driver {
     }
 
     /// Runs until there is a permanent error. May be dropped at any time, and called again.
-    pub(super) async fn run(&mut self) -> Result<Infallible> {
+    pub(super) async fn run(&mut self) -> Result<!> {
         if let Some(protection) = &mut self.protection {
             protection.forget_state();
         }

@@ -1,7 +1,5 @@
 //! Collects the next batch while the target writes the previous one.
 
-use std::convert::Infallible;
-
 use tokio::sync::watch;
 
 use super::target::TargetOptions;
@@ -54,7 +52,7 @@ impl ReadAhead {
     }
 
     /// Receives events up to the limits. Never returns, and is cancel-safe.
-    pub(super) async fn fill(&mut self) -> Infallible {
+    pub(super) async fn fill(&mut self) -> ! {
         while self.has_room() {
             self.receive().await;
         }

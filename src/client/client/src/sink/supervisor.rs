@@ -1,7 +1,5 @@
 //! The task of a sink or a projection. It runs the driver whenever this process is the active one.
 
-use std::convert::Infallible;
-
 use tokio::time::{Instant, sleep};
 
 use super::driver::Driver;
@@ -55,7 +53,7 @@ fn publish_end(driver: &Driver, error: Error) {
 }
 
 /// Runs the driver whenever this process has the lease, until there is a permanent error.
-async fn run_with_lease(driver: &mut Driver, registration: &Registration) -> Result<Infallible> {
+async fn run_with_lease(driver: &mut Driver, registration: &Registration) -> Result<!> {
     // A rebuild takes the lease from the active process, but only once.
     let mut takes_over = driver.sink.rebuild;
     if takes_over {

@@ -4,7 +4,6 @@
 //! condition is never unknown, so each row matches either a filter or its negation.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::fmt;
 
 use itertools::Itertools;
@@ -286,7 +285,7 @@ impl FilterExpr {
 
     /// Returns whether a row matches. `meets` tests one condition on the row.
     pub fn matches(&self, meets: impl Fn(&FilterCondition) -> bool) -> bool {
-        self.try_matches::<Infallible>(&|condition| Ok(meets(condition))) == Ok(true)
+        self.try_matches::<!>(&|condition| Ok(meets(condition))) == Ok(true)
     }
 
     /// Like [`matches`](Self::matches), but returns the first error of `meets` unless the other conditions decide.

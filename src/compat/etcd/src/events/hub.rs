@@ -20,7 +20,6 @@
 //! shards. A *stored* key is a client's key with the prefix under which kvorum keeps etcd's keys.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -209,7 +208,7 @@ impl WatchHub {
     }
 
     /// Follows the changelog. While a shard is unavailable, the subscription retries by itself.
-    async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<Infallible> {
+    async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<!> {
         let after = feed.cache().position;
         let mut changes = self.changes(client, vec![feed.shards.keys.clone()], after)?;
         // The feed's target is the revision that its streams want it to reach soon, for a progress notification. It may

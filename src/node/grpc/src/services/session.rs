@@ -14,7 +14,6 @@
 //! A request starts when it has a *ticket*: its part of the message's memory, and a *slot*, which counts it towards the
 //! session's limit until its reply is sent.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -112,7 +111,7 @@ struct LoneRequest(Mutex<Option<BoxFuture<'static, ()>>>);
 
 impl LoneRequest {
     /// Runs one request after the other, and never returns. The task must poll this after it has set a request.
-    async fn run(&self) -> Infallible {
+    async fn run(&self) -> ! {
         poll_fn(|context| {
             let mut request = self.0.lock();
             request.take_if(|request| request.poll_unpin(context).is_ready());

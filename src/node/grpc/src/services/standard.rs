@@ -1,7 +1,6 @@
 //! gRPC's standard services for health checks and reflection. tonic implements them.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ const MAX_REQUEST_BYTES: usize = 16 * 1024;
 const REFLECTION_BYTES: usize = 512 * 1024;
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
-type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// Returns the methods for the health of the node, and of the services to which `methods` belong.
 pub fn health(

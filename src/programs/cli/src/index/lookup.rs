@@ -1,7 +1,5 @@
 //! `kvorum lookup`: find the row that has a value in a unique index.
 
-use std::convert::Infallible;
-
 use itertools::Itertools;
 
 use crate::context::CliContext;
@@ -30,7 +28,7 @@ pub struct Args {
     pub values: Vec<JsonValue>,
 }
 
-fn parse_value(text: &str) -> Result<JsonValue, Infallible> {
+fn parse_value(text: &str) -> Result<JsonValue, !> {
     Ok(text.parse().unwrap_or_else(|_| JsonValue::from(text)))
 }
 

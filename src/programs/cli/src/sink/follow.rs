@@ -1,6 +1,5 @@
 //! Shows the state of a running sink, and the progress of its snapshot.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -13,7 +12,7 @@ use kvorum_types::{KeyRange, Result};
 
 pub const REFRESH: Duration = Duration::from_millis(200);
 
-pub async fn show_progress(sink: &SinkHandle, client: &Client, ranges: &[KeyRange]) -> Infallible {
+pub async fn show_progress(sink: &SinkHandle, client: &Client, ranges: &[KeyRange]) -> ! {
     let mut shown = SinkState::Starting;
     loop {
         sleep(REFRESH).await;
