@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::rows::{
-    Attachment, DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, decode, not_lessor,
+    Attachment, DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, attachments_of, decode,
+    not_lessor,
 };
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_member::FeatureContext;
@@ -358,7 +359,7 @@ impl LessorCall<'_> {
     /// Returns the keys that have this lease at the timestamp `at`.
     async fn attached_keys(&self, at: Timestamp) -> Result<Vec<Bytes>> {
         let mut keys: Vec<Bytes> = Vec::new();
-        let mut rest = Some(KeyRange::prefix(keyspace::attachment(self.id, b"")));
+        let mut rest = Some(attachments_of(self.id));
         let mut permit = None;
         while let Some(range) = rest {
             let (attachments, next) = self.rows.attachments(&range, at, &mut permit).await?;
@@ -426,7 +427,7 @@ impl LessorCall<'_> {
 fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
     validate::bound("revoke_prefix", &request.revoke_prefix)?;
     let attachment = |key: &[u8]| keyspace::attachment(request.id, key);
-    let all = KeyRange::prefix(attachment(b""));
+    let all = attachments_of(request.id);
 
     // The request may delete the keys that have its prefix, and lie in one of its ranges if it has any.
     let with_prefix = KeyRange::prefix(attachment(&request.revoke_prefix));

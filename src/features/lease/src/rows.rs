@@ -11,9 +11,12 @@
 //!
 //! ```text
 //! transaction 1    deletes the first keys, and marks the record as ending, so that no key can be attached any more
-//! transaction 2    deletes the next keys
-//! transaction 3    deletes the last keys and the record
+//! transaction 2    deletes the next keys, and reads only their part of the attachments
+//! transaction 3    deletes the last keys
+//! transaction 4    reads all attachments again, finds none, and deletes the record
 //! ```
+//!
+//! The second pass finds the keys that a restore has written in the meantime, because a restore doesn't check leases.
 
 use bytes::Bytes;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
@@ -95,12 +98,30 @@ pub enum DeletionReason<'a> {
 }
 
 /// The place of a transaction in the deletion of a lease.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum DeletionStep {
     /// Keys may remain. The transaction keeps the record, and marks it as ending.
-    Intermediate,
+    Intermediate {
+        /// The attachments that the next transaction reads.
+        unread: KeyRange,
+    },
     /// The transaction deletes all remaining keys, and the record.
     Last,
+}
+
+impl DeletionStep {
+    /// Returns the attachments that a transaction has read, and its step. It has read `unread` up to `next`.
+    fn after_read(id: u64, unread: &KeyRange, next: Option<Bytes>) -> (KeyRange, Self) {
+        let all = attachments_of(id);
+        match next {
+            Some(next) => {
+                let read = KeyRange::new(unread.start.clone(), Some(next.clone()));
+                let unread = KeyRange::new(next, all.end);
+                (read, Self::Intermediate { unread })
+            }
+            None if *unread == all => (all, Self::Last),
+            None => (unread.clone(), Self::Intermediate { unread: all }),
+        }
+    }
 }
 
 /// Access to the rows on behalf of one request.
@@ -295,6 +316,7 @@ impl LeaseRows<'_> {
         let mut had_conflict = false;
         let mut max_keys = MAX_KEYS;
         let mut permit = None;
+        let mut unread = attachments_of(id);
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
             let Some(mut part) = self.begin_deletion(id, &lease, reason, &mut permit).await? else {
@@ -307,16 +329,20 @@ impl LeaseRows<'_> {
                 .as_ref()
                 .is_some_and(|record| !record.is_ending);
             let step = if had_conflict && accepts_keys {
-                DeletionStep::Intermediate
+                DeletionStep::Intermediate {
+                    unread: unread.clone(),
+                }
             } else {
-                self.delete_keys(id, max_keys, lease.at, &mut part, &mut permit)
+                self.delete_keys(id, &unread, max_keys, lease.at, &mut part, &mut permit)
                     .await?
             };
-            part.writes.push(record_write(id, lease.record, step));
+            part.writes.push(record_write(id, lease.record, &step));
 
             match self.rows.commit_part(lease.at, part, self.deadline).await {
-                Ok(commit_ts) if step == DeletionStep::Last => return Ok(commit_ts),
-                Ok(_) => {}
+                Ok(commit_ts) => match step {
+                    DeletionStep::Last => return Ok(commit_ts),
+                    DeletionStep::Intermediate { unread: rest } => unread = rest,
+                },
                 Err(error)
                     if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline =>
                 {
@@ -361,7 +387,7 @@ impl LeaseRows<'_> {
                     part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
                         protected.to_vec()
                     } else {
-                        vec![KeyRange::prefix(keyspace::attachment(id, b""))]
+                        vec![attachments_of(id)]
                     };
                 }
             }
@@ -400,17 +426,18 @@ impl LeaseRows<'_> {
         Ok(())
     }
 
-    /// Adds the deletions of a lease's first keys to a transaction. It is the last step if these are all of its keys.
+    /// Adds the deletions of the first keys in `unread`, a range of attachments, to a transaction. It is the last step if
+    /// these are all keys of the lease.
     async fn delete_keys(
         &self,
         id: u64,
+        unread: &KeyRange,
         max_keys: usize,
         at: Timestamp,
         part: &mut TxnPart,
         permit: &mut Option<FairPermit>,
     ) -> Result<DeletionStep> {
-        let range = KeyRange::prefix(keyspace::attachment(id, b""));
-        let (attachments, next) = self.first_attachments(&range, max_keys, at, permit).await?;
+        let (attachments, next) = self.first_attachments(unread, max_keys, at, permit).await?;
         for Attachment {
             key, is_current, ..
         } in attachments
@@ -426,13 +453,10 @@ impl LeaseRows<'_> {
             }
         }
 
-        // The commit must fail if another key is attached in the meantime. This range has all attachments of the lease,
-        // so it can replace the protected ranges that `begin_deletion` has set.
-        part.ranges = vec![range];
-        match next {
-            Some(_) => Ok(DeletionStep::Intermediate),
-            None => Ok(DeletionStep::Last),
-        }
+        // The commit must fail if a key is attached in the meantime, in the range that was read.
+        let (read, step) = DeletionStep::after_read(id, unread, next);
+        part.ranges.push(read);
+        Ok(step)
     }
 
     /// Deletes those of the attachments whose keys no longer had the lease at the timestamp `at`.
@@ -459,11 +483,15 @@ impl LeaseRows<'_> {
     }
 }
 
+pub fn attachments_of(id: u64) -> KeyRange {
+    KeyRange::prefix(keyspace::attachment(id, b""))
+}
+
 /// Returns what a step of a deletion writes to the lease's record. An orphaned lease has no record that could be marked.
-fn record_write(id: u64, record: Option<LeaseRecord>, step: DeletionStep) -> TxnWrite {
+fn record_write(id: u64, record: Option<LeaseRecord>, step: &DeletionStep) -> TxnWrite {
     let key = keyspace::lease_record(id);
     match (step, record) {
-        (DeletionStep::Intermediate, Some(mut record)) => {
+        (DeletionStep::Intermediate { .. }, Some(mut record)) => {
             record.is_ending = true;
             TxnWrite::put(key, codec::encode(&record).into())
         }
@@ -473,4 +501,57 @@ fn record_write(id: u64, record: Option<LeaseRecord>, step: DeletionStep) -> Txn
 
 pub fn not_lessor() -> Error {
     Error::unavailable("the leader of the system shard has changed: retry")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    const LEASE: u64 = 7;
+    const KEYS_PER_STEP: usize = 10;
+
+    /// Deletes a lease with `count` keys. Returns the number of rows, deleted or not, in the ranges that its transactions
+    /// read. `restored` is attached after the first transaction.
+    fn rows_read(count: usize, mut restored: Option<&str>) -> usize {
+        let attachment = |key: &str| keyspace::attachment(LEASE, key.as_bytes());
+        let mut is_live: BTreeMap<Bytes, bool> = (0..count)
+            .map(|number| (attachment(&format!("{number:05}")), true))
+            .collect();
+        let mut unread = attachments_of(LEASE);
+        let mut rows_read = 0;
+        loop {
+            let mut live = is_live
+                .iter()
+                .filter(|(key, is_live)| **is_live && unread.contains(key));
+            let next = live.nth(KEYS_PER_STEP).map(|(key, _)| key.clone());
+            let (read, step) = DeletionStep::after_read(LEASE, &unread, next);
+            for (_, is_live) in is_live.iter_mut().filter(|(key, _)| read.contains(key)) {
+                *is_live = false;
+                rows_read += 1;
+            }
+            match step {
+                DeletionStep::Intermediate { unread: rest } => unread = rest,
+                DeletionStep::Last => break,
+            }
+            is_live.extend(restored.take().map(|key| (attachment(key), true)));
+        }
+        assert!(!is_live.into_values().any(|is_live| is_live));
+        rows_read
+    }
+
+    #[test]
+    fn a_deletion_reads_each_attachment_at_most_twice() {
+        assert_eq!(rows_read(KEYS_PER_STEP, None), KEYS_PER_STEP);
+        assert_eq!(
+            [200, 2_000].map(|count| rows_read(count, None)),
+            [400, 4_000]
+        );
+    }
+
+    #[test]
+    fn a_key_that_is_restored_before_the_unread_ones_is_deleted_too() {
+        assert_eq!(rows_read(200, Some("0")), 401);
+    }
 }
