@@ -73,7 +73,8 @@ pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{IndexReader, ScanAction};
 pub use row::RowError;
 pub use text::{
-    SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch,
+    Ranking, SearchHit, SearchReader, manifest_key, normalise_dump, text_format,
+    text_format_mismatch,
 };
 pub use unique::{
     DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, VALUE_HASH_BYTES,

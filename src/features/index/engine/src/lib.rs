@@ -39,6 +39,7 @@ mod permissions;
 mod projector;
 mod projectors;
 mod query;
+mod ranking_cache;
 mod search;
 mod service;
 mod store;

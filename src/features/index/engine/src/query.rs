@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::ranking_cache::SearchId;
 use crate::search::SearchDriver;
 use crate::store::IndexStore;
 use crate::wire;
@@ -94,7 +95,26 @@ impl VersionReader<'_> {
         }
         let has_gaps = checkpoint.dead_letters > 0 && !request.allow_incomplete;
         let checked_plan = has_gaps.then(|| plan.clone());
-        let page = self.page(plan, read_ts, watermark).await?;
+        let page = match SearchReader::start(&plan) {
+            Some(reader) => {
+                let id = SearchId {
+                    version: self.id,
+                    read_ts,
+                    query: query.to_string().into(),
+                    allows_incomplete: request.allow_incomplete,
+                };
+                let driver = SearchDriver {
+                    store: self.store,
+                    plan: &plan,
+                    reader,
+                    id,
+                    watermark,
+                    deadline: self.deadline,
+                };
+                Box::pin(driver.page()).await?
+            }
+            None => self.page(plan, read_ts, watermark).await?,
+        };
         if let Some(plan) = checked_plan {
             self.check_gaps(&plan, &page, read_ts).await?;
         }
@@ -292,24 +312,13 @@ impl VersionReader<'_> {
         Ok(dump)
     }
 
+    /// Returns a page of a query without a search.
     async fn page(
         &self,
         plan: QueryPlan,
         read_ts: Timestamp,
         watermark: Timestamp,
     ) -> Result<v1::IndexPage> {
-        if let Some(reader) = SearchReader::start(&plan) {
-            let driver = SearchDriver {
-                store: self.store,
-                plan: &plan,
-                reader,
-                read_ts,
-                watermark,
-                deadline: self.deadline,
-            };
-            return Box::pin(driver.page()).await;
-        }
-
         let direction = plan.direction();
         let mut results = PageResults::new();
         let (mut reader, mut next) = IndexReader::start(plan);

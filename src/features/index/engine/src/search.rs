@@ -8,6 +8,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use crate::query::{PageResults, complete};
+use crate::ranking_cache::SearchId;
 use crate::store::IndexStore;
 use kvorum_index_core::{QueryPlan, SearchHit, SearchReader};
 use kvorum_protocol::v1;
@@ -27,7 +28,7 @@ pub struct SearchDriver<'a> {
     pub store: &'a IndexStore,
     pub plan: &'a QueryPlan,
     pub reader: SearchReader<'a>,
-    pub read_ts: Timestamp,
+    pub id: SearchId,
     pub watermark: Timestamp,
     pub deadline: Instant,
 }
@@ -35,7 +36,12 @@ pub struct SearchDriver<'a> {
 impl<'a> SearchDriver<'a> {
     /// Returns a page with only its items, its token and the number of hits.
     pub async fn page(mut self) -> Result<v1::IndexPage> {
-        // Search the segments. Hits appear only after all matches have been ranked.
+        let rankings = &self.store.rankings;
+        let is_reused = rankings
+            .get(&self.id)
+            .is_some_and(|ranking| self.reader.reuse(ranking));
+
+        // Search the segments, unless the page is ranked already. Hits appear only after all matches have been ranked.
         let mut hits = Vec::new();
         let mut size = SearchSize::Small;
         while hits.is_empty() && !self.reader.is_done() {
@@ -60,7 +66,15 @@ impl<'a> SearchDriver<'a> {
         }
 
         // The next page continues after the last hit of this one.
-        let token = last.and_then(|hit| self.reader.page_token(&hit, self.read_ts, self.watermark));
+        let token = last.and_then(|hit| {
+            self.reader
+                .page_token(&hit, self.id.read_ts, self.watermark)
+        });
+        if token.is_none() {
+            rankings.remove(&self.id);
+        } else if !is_reused && let Some(ranking) = self.reader.ranking() {
+            rankings.insert(self.id, ranking.clone());
+        }
         Ok(v1::IndexPage {
             total_hits: Some(self.reader.total_hits()),
             ..results.into_page(token)
@@ -76,7 +90,7 @@ impl<'a> SearchDriver<'a> {
         let mut size_bytes = self.reader.processed_bytes();
         while !unread.is_empty() {
             let (_, records) = store
-                .read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline)
+                .read_first(unread, ReadAt::Snapshot(self.id.read_ts), self.deadline)
                 .await?;
             let count = records.len();
             for (key, record) in unread.iter().zip(records) {

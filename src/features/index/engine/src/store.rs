@@ -14,6 +14,7 @@ use rand::seq::SliceRandom;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
+use crate::ranking_cache::RankingCache;
 use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
 use kvorum_member::candidates::{CallTimeout, Candidates};
@@ -62,6 +63,7 @@ pub struct IndexStore {
     pub parsing: Arc<ComputeLimiter>,
     /// Limits the memory for the postings and matches of searches.
     pub large_searches: Arc<Semaphore>,
+    pub rankings: RankingCache,
 }
 
 impl Deref for IndexStore {
@@ -75,6 +77,7 @@ impl Deref for IndexStore {
 impl IndexStore {
     pub fn new(node: Arc<FeatureContext>) -> Self {
         Self {
+            rankings: RankingCache::new(&node.memory),
             node,
             definitions: Arc::default(),
             shards: Arc::default(),

@@ -51,15 +51,36 @@ fn store_with_list(stemming: Option<Language>) -> Store {
 }
 
 /// Returns the hits on all pages, and the number of index rows that were read.
-fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
+fn search(store: &Store, query: Query) -> Result<(Vec<SearchHit>, usize)> {
+    let (hits, work) = read_pages(store, query.clone(), false)?;
+    assert_eq!(read_pages(store, query, true)?.0, hits);
+    Ok((hits, work.rows_read))
+}
+
+#[derive(Default)]
+struct SearchWork {
+    rows_read: usize,
+    /// The size of the postings and other rows that were processed to rank the matches.
+    ranked_bytes: usize,
+}
+
+fn read_pages(
+    store: &Store,
+    mut query: Query,
+    reuses_rankings: bool,
+) -> Result<(Vec<SearchHit>, SearchWork)> {
     let mut found = Vec::new();
-    let mut rows_read = 0;
+    let mut work = SearchWork::default();
+    let mut ranking = None;
     loop {
         let planned = plan(&store.definition, &query)?;
         let mut reader = SearchReader::start(&planned).unwrap();
+        if reuses_rankings && let Some(ranking) = ranking {
+            reader.reuse(ranking);
+        }
         let mut hits = Vec::new();
         while !reader.is_done() {
-            rows_read += reader.keys().len();
+            work.rows_read += reader.keys().len();
             hits.extend(reader.push(&store.values(&reader.keys()))?);
         }
         if reader.needs_highlights() {
@@ -69,13 +90,15 @@ fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
             }
         }
         assert!(hits.len() <= query.limit);
+        work.ranked_bytes += reader.processed_bytes();
+        ranking = reader.ranking().cloned();
         query.page_token = hits
             .last()
             .and_then(|hit| reader.page_token(hit, READ_TS, WATERMARK));
         found.extend(hits);
         if query.page_token.is_none() {
             assert_eq!(reader.total_hits(), found.len() as u64);
-            return Ok((found, rows_read));
+            return Ok((found, work));
         }
     }
 }
@@ -304,6 +327,71 @@ fn an_index_from_other_libraries_is_neither_searched_nor_updated() {
     let mut batch = CombinedDeltas::default();
     store.write(&"k".into(), None, &mut batch).unwrap();
     assert_eq!(store.apply(batch).unwrap_err().kind, ErrorKind::Unavailable);
+}
+
+/// Returns a store whose rows all have the word `x`, with several different scores.
+fn store_with_matches(count: usize) -> Store {
+    let mut store = store();
+    let mut batch = CombinedDeltas::default();
+    for n in 0..count {
+        let row = json!({ "a": format!("x{}", " y".repeat(n % 7)), "n": n });
+        let value = Some(row.to_string().into());
+        store
+            .write(&format!("{n:05}").into(), value, &mut batch)
+            .unwrap();
+    }
+    store.apply(batch).unwrap();
+    store
+}
+
+#[test]
+fn all_pages_of_ten_times_the_hits_cost_ten_times_as_much() {
+    for (words, filter) in [("x", ""), ("x", "n >= 0"), ("-z", "")] {
+        let [few, many] = [500, 5_000].map(|count| {
+            let store = store_with_matches(count);
+            let (hits, work) = read_pages(&store, query(words, filter, 10), true).unwrap();
+            assert_eq!(hits.len(), count);
+            work
+        });
+        assert!(many.rows_read <= 13 * few.rows_read, "{words} {filter}");
+        assert!(
+            many.ranked_bytes <= 13 * few.ranked_bytes,
+            "{words} {filter}"
+        );
+    }
+}
+
+#[test]
+fn a_ranking_serves_only_the_pages_that_it_contains() {
+    let store = store_with_matches(12_000);
+    // The pages end at the end of a ranking, or span two rankings.
+    for limit in [1_000, 999] {
+        let (hits, _) = search(&store, query("x", "", limit)).unwrap();
+        assert_eq!(hits.len(), 12_000);
+    }
+
+    let mut plans = Vec::new();
+    let mut query = query("x", "", 10);
+    let mut ranking = None;
+    for _ in 0..3 {
+        let planned = plan(&store.definition, &query).unwrap();
+        let mut reader = SearchReader::start(&planned).unwrap();
+        let mut hits = Vec::new();
+        while !reader.is_done() {
+            hits.extend(reader.push(&store.values(&reader.keys())).unwrap());
+        }
+        query.page_token = reader.page_token(&hits[9], READ_TS, WATERMARK);
+        ranking = reader.ranking().cloned();
+        plans.push(planned);
+    }
+    let is_served = |planned| {
+        let mut reader = SearchReader::start(planned).unwrap();
+        reader.reuse(ranking.clone().unwrap())
+    };
+    assert_eq!(
+        Vec::from_iter(plans.iter().map(is_served)),
+        [false, false, true]
+    );
 }
 
 #[test]

@@ -37,6 +37,7 @@ mod words;
 pub(crate) use gap_words::{GapWords, add_texts};
 pub use manifest::{manifest_key, text_format_mismatch};
 pub(crate) use plan::SearchPlan;
+pub use ranking::Ranking;
 pub use search::{SearchHit, SearchReader};
 pub(crate) use update::{TextChanges, TextDocument};
 pub use verify::normalise_dump;

@@ -2,9 +2,22 @@
 //!
 //! Scores are those of [`bm25()` in SQLite's FTS5](https://www.sqlite.org/fts5.html#the_bm25_function), but positive.
 //! Deleted documents count nowhere, so a score depends only on the user rows at the watermark.
+//!
+//! The best hits are known only once all matches have been scored. If each page did this, reading all pages would take
+//! quadratic time. So a later page also ranks the hits of the pages that follow it, and returns them as a [`Ranking`]:
+//!
+//! ```text
+//! page 1    scores all matches, and ranks only its own hits: most searches end here
+//! page 2    scores all matches, and ranks up to `MAX_RANKED_AHEAD` further hits
+//! page 3    takes its hits from the ranking of page 2, or does the same as page 2 if there is none
+//! ```
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
+use itertools::Itertools;
+
+use super::manifest::TextSegment;
 use kvorum_types::codec::ordered::take_u64;
 
 /// The parameters of BM25: how fast repetitions lose their effect, and how much the length of a document matters.
@@ -12,6 +25,8 @@ const K1: f64 = 1.2;
 const B: f64 = 0.75;
 /// The inverse document frequency of a phrase that is in at least half of the documents.
 const MIN_IDF: f64 = 1e-6;
+/// The number of hits that a page ranks for the following pages. They take 6 MiB. Tests need several rankings.
+const MAX_RANKED_AHEAD: usize = if cfg!(test) { 5_000 } else { 256 * 1024 };
 
 /// Sorts the best hit first, and hits with equal scores by their ids.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,6 +56,77 @@ impl Rank {
 
     pub(super) fn score(self) -> f64 {
         f64::from_bits(self.score_bits.0)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RankedMatch {
+    pub rank: Rank,
+    /// The position of its segment in [`Ranking::segments`].
+    pub segment_index: u32,
+    /// The segment's page of documents that contains it.
+    pub page: u32,
+}
+
+/// Consecutive hits of a search at one timestamp, the best first.
+#[derive(Debug, Default)]
+pub struct Ranking {
+    pub(super) segments: Vec<TextSegment>,
+    pub(super) matches: Vec<RankedMatch>,
+    /// The number of hits on all pages.
+    pub(super) total_hits: usize,
+    /// The hit that precedes `matches`, or `None` if they begin with the best one.
+    after: Option<Rank>,
+    /// Whether no hit follows `matches`.
+    reaches_end: bool,
+}
+
+impl Ranking {
+    /// Selects the hits for the page of `limit` hits that follows `after`. `matches` are all matches of the search.
+    pub(super) fn new(
+        segments: Vec<TextSegment>,
+        matches: impl Iterator<Item = RankedMatch>,
+        after: Option<Rank>,
+        limit: usize,
+    ) -> Self {
+        let count = match after {
+            None => limit,
+            Some(_) => limit + MAX_RANKED_AHEAD,
+        };
+        let mut total_hits = 0;
+        let mut remaining_hits = 0;
+        let mut matches = matches
+            .inspect(|_| total_hits += 1)
+            .filter(|hit| Some(hit.rank) > after)
+            .inspect(|_| remaining_hits += 1)
+            .k_smallest_relaxed_by_key(count, |hit| hit.rank)
+            .collect_vec();
+        matches.shrink_to_fit();
+        Self {
+            segments,
+            reaches_end: matches.len() == remaining_hits,
+            matches,
+            total_hits,
+            after,
+        }
+    }
+
+    /// Returns the positions in `matches` of the `limit` hits that follow `after`, or `None` if some of them are missing.
+    pub(super) fn page(&self, after: Option<Rank>, limit: usize) -> Option<Range<usize>> {
+        let start = self.matches.partition_point(|hit| Some(hit.rank) <= after);
+        let end = self.matches.len().min(start + limit);
+        let is_whole = self.after <= after && (end - start == limit || self.reaches_end);
+        is_whole.then_some(start..end)
+    }
+
+    /// Whether the search has no hits from this position in `matches` on.
+    pub(super) fn ends_at(&self, position: usize) -> bool {
+        self.reaches_end && position == self.matches.len()
+    }
+
+    /// Returns the memory that the ranking takes.
+    pub fn size_bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(&self.segments[..]) + size_of_val(&self.matches[..])
     }
 }
 

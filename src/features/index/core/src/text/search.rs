@@ -7,9 +7,11 @@
 //!
 //! A *segment* is an immutable part of the index, and the *manifest* lists the segments. Within a segment, a document is
 //! identified by its *offset*. The stages up to `Filter` work on a *window*: a group of segments of limited size. When all
-//! segments have been searched, their matches are ranked, and the best ones become the *hits* of the page.
+//! segments have been searched, their matches are ranked, and the best ones become the *hits* of the page. A page that is
+//! part of an earlier page's [`Ranking`] begins at the stage `Hits`.
 
-use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools;
@@ -20,7 +22,7 @@ use super::highlight::excerpt;
 use super::manifest::{TextManifest, TextSegment, manifest_key};
 use super::matching::{Frequencies, PhraseMatcher, SearchCost, seek, term_pages};
 use super::plan::SearchPlan;
-use super::ranking::{Bm25, Rank};
+use super::ranking::{Bm25, Rank, RankedMatch, Ranking};
 use super::segment::{SegmentRow, SegmentView, StoredDocument};
 use super::words::Analyser;
 use crate::items::{EntryItem, named_fields};
@@ -94,14 +96,6 @@ struct MatchedDocument {
     words: u32,
     /// The segment's page of documents that contains it.
     page: u32,
-}
-
-#[derive(Debug)]
-struct RankedMatch {
-    rank: Rank,
-    /// The position of its segment in [`SearchReader::searched`].
-    segment_index: usize,
-    document: MatchedDocument,
 }
 
 /// The state of the search in one segment.
@@ -178,9 +172,10 @@ pub struct SearchReader<'p> {
     searched: Vec<SegmentSearch>,
     /// The number of documents with each required phrase.
     phrase_documents: Vec<usize>,
-    /// The hits of the page that have not been returned yet.
-    ranked: VecDeque<RankedMatch>,
-    has_next_page: bool,
+    /// Empty before the stage `Hits`.
+    ranking: Arc<Ranking>,
+    /// The positions in `ranking` of the page's hits that have not been returned yet.
+    unreturned: Range<usize>,
     cost: SearchCost,
 }
 
@@ -200,15 +195,37 @@ impl<'p> SearchReader<'p> {
             window: Vec::new(),
             searched: Vec::new(),
             phrase_documents: vec![0; search.required.len()],
-            ranked: VecDeque::new(),
-            has_next_page: false,
+            ranking: Arc::default(),
+            unreturned: 0..0,
             cost: SearchCost::default(),
         })
     }
 
+    /// Takes the hits from a ranking, instead of searching for them. Returns false if the ranking lacks some of them. It
+    /// must come from a reader for the same query, index version and timestamp. Call this before the first `push`.
+    pub fn reuse(&mut self, ranking: Arc<Ranking>) -> bool {
+        let Some(page) = ranking.page(self.last_returned(), self.plan.limit) else {
+            return false;
+        };
+        self.stage = SearchStage::Hits;
+        self.ranking = ranking;
+        self.unreturned = page;
+        true
+    }
+
+    /// Returns the ranking for [`reuse`](Self::reuse), unless all of its hits have been returned.
+    pub fn ranking(&self) -> Option<&Arc<Ranking>> {
+        (self.unreturned.start < self.ranking.matches.len()).then_some(&self.ranking)
+    }
+
+    /// Returns the rank of the previous page's last hit, which the page token contains.
+    fn last_returned(&self) -> Option<Rank> {
+        Rank::decode(&self.search.resume_at)
+    }
+
     /// Whether all hits of the page have been returned.
     pub fn is_done(&self) -> bool {
-        self.stage == SearchStage::Hits && self.ranked.is_empty()
+        self.stage == SearchStage::Hits && self.unreturned.is_empty()
     }
 
     /// Returns the sorted keys to read next. There may be none.
@@ -223,9 +240,10 @@ impl<'p> SearchReader<'p> {
                 keys.push(part.segment.key(definition, row));
             }
         }
-        for hit in self.ranked.iter().take(HITS_PER_READ) {
-            let segment = self.searched[hit.segment_index].segment;
-            keys.push(segment.key(definition, SegmentRow::Documents(hit.document.page)));
+        for position in self.unreturned.clone().take(HITS_PER_READ) {
+            let hit = self.ranking.matches[position];
+            let segment = self.ranking.segments[hit.segment_index as usize];
+            keys.push(segment.key(definition, SegmentRow::Documents(hit.page)));
         }
         keys.into_iter().sorted_unstable().dedup().collect()
     }
@@ -301,8 +319,9 @@ impl<'p> SearchReader<'p> {
             SearchStage::Manifest | SearchStage::Lengths | SearchStage::Filter => {
                 self.searched.append(&mut self.window);
                 if self.manifest.segments.is_empty() {
-                    self.rank_page();
-                    self.stage = SearchStage::Hits;
+                    let ranking = Arc::new(self.rank());
+                    let has_page = self.reuse(ranking);
+                    assert!(has_page, "a new ranking begins with the page");
                 } else {
                     self.fill_window();
                     self.stage = SearchStage::Directories;
@@ -324,14 +343,6 @@ impl<'p> SearchReader<'p> {
                 ..SegmentSearch::default()
             });
         }
-    }
-
-    /// Selects the hits of the page from the matches of all segments.
-    fn rank_page(&mut self) {
-        // One extra match shows whether there is another page.
-        self.ranked = self.best_matches(self.plan.limit + 1);
-        self.has_next_page = self.ranked.len() > self.plan.limit;
-        self.ranked.truncate(self.plan.limit);
     }
 
     /// Finds the documents of a segment that contain all required phrases.
@@ -416,33 +427,25 @@ impl<'p> SearchReader<'p> {
         Ok(kept)
     }
 
-    /// Returns the best matches after those of the previous pages.
-    fn best_matches(&self, count: usize) -> VecDeque<RankedMatch> {
+    /// Scores the matches of all segments, and selects the best ones after those of the previous pages.
+    fn rank(&mut self) -> Ranking {
         let documents = self.manifest.documents as f64;
         let words = self.manifest.words as f64;
         let bm25 = &Bm25::new(documents, words, &self.phrase_documents);
-        let matches = self
-            .searched
-            .iter()
-            .enumerate()
-            .flat_map(|(segment_index, part)| {
-                part.matches.iter().map(move |&document| {
-                    let frequencies = &part.frequencies[document.frequencies_at as usize..];
-                    let score = bm25.score(document.words, frequencies);
-                    RankedMatch {
-                        rank: Rank::new(score, part.segment.document_id(document.offset)),
-                        segment_index,
-                        document,
-                    }
-                })
-            });
-
-        // The page token contains the rank of the previous page's last hit.
-        let last_returned = Rank::decode(&self.search.resume_at);
-        matches
-            .filter(|hit| last_returned.is_none_or(|last| hit.rank > last))
-            .k_smallest_by_key(count, |hit| hit.rank)
-            .collect()
+        let searched = std::mem::take(&mut self.searched);
+        let matches = searched.iter().zip(0..).flat_map(|(part, segment_index)| {
+            part.matches.iter().map(move |document| {
+                let frequencies = &part.frequencies[document.frequencies_at as usize..];
+                let score = bm25.score(document.words, frequencies);
+                RankedMatch {
+                    rank: Rank::new(score, part.segment.document_id(document.offset)),
+                    segment_index,
+                    page: document.page,
+                }
+            })
+        });
+        let segments = searched.iter().map(|part| part.segment).collect();
+        Ranking::new(segments, matches, self.last_returned(), self.plan.limit)
     }
 
     /// Returns the next ranked matches, with their keys and covering fields.
@@ -450,15 +453,18 @@ impl<'p> SearchReader<'p> {
         let definition = &self.plan.definition;
         let mut hits = Vec::new();
         while hits.len() < HITS_PER_READ
-            && let Some(hit) = self.ranked.pop_front()
+            && let Some(position) = self.unreturned.next()
         {
+            let hit = self.ranking.matches[position];
+            let segment = self.ranking.segments[hit.segment_index as usize];
             let view = SegmentView {
                 definition,
-                segment: self.searched[hit.segment_index].segment,
+                segment,
                 stored,
             };
-            let page = view.documents(hit.document.page)?;
-            let document = find_document(&page, hit.document.offset)?;
+            let page = view.documents(hit.page)?;
+            let offset = hit.rank.document_id - segment.first_document;
+            let document = find_document(&page, offset as u32)?;
             let covering = layout::read_entry_value(definition, document.covering)?;
             let entry = EntryItem {
                 key: Bytes::copy_from_slice(document.key),
@@ -466,7 +472,7 @@ impl<'p> SearchReader<'p> {
                 lacks_covering: covering.iter().any(Datum::has_unknown_part),
                 ..EntryItem::default()
             };
-            let is_last = self.ranked.is_empty() && !self.has_next_page;
+            let is_last = self.ranking.ends_at(position + 1);
             hits.push(SearchHit {
                 entry,
                 score: hit.rank.score(),
@@ -480,10 +486,7 @@ impl<'p> SearchReader<'p> {
 
     /// Returns the number of hits on all pages. It is final once there is a hit, or the reader is done.
     pub fn total_hits(&self) -> u64 {
-        self.searched
-            .iter()
-            .map(|part| part.matches.len() as u64)
-            .sum()
+        self.ranking.total_hits as u64
     }
 
     /// Returns the size of the rows and of the uncompressed postings that the search has processed so far.
