@@ -15,6 +15,9 @@
 //! A read has three steps: `begin_read` chooses the cursors, `read_pages` does the I/O, and `finish_read` adds the result.
 //! The window may change between these steps.
 //!
+//! A read waits for the shard's writes in flight, and no entry can be taken meanwhile. If it covered only the partition that
+//! blocks the next entry, each log entry would have the transitions of only one page. So it also reads ahead in others.
+//!
 //! An entry may be outdated, or be returned twice: the state of its process decides.
 
 use std::collections::BTreeMap;
@@ -33,6 +36,8 @@ pub const MAX_WINDOW_BYTES: usize = 2 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 const PAGE_ROWS: usize = 16;
 const CONCURRENT_PAGES: usize = 32;
+/// A read also covers the partitions whose cursors would block one of this many entries.
+const READ_AHEAD_ENTRIES: usize = PAGE_ROWS * CONCURRENT_PAGES;
 
 #[derive(Clone, Copy)]
 pub struct WindowEntry {
@@ -207,11 +212,12 @@ impl PrefetchWindow {
     pub fn begin_read(&mut self, is_needed: impl Fn(&Bytes) -> bool) -> PartitionCursors {
         self.dropped.clear();
 
-        // Only the cursors at or before the first entry in memory keep it from being taken. Read the lowest of them.
-        let first = self.entries.keys().next();
+        // The cursors at or before an entry keep it from being taken. Read the lowest of them.
+        let horizon = self.entries.keys().nth(READ_AHEAD_ENTRIES);
         let mut cursors: Vec<_> = self.cursors.iter().collect();
-        cursors
-            .retain(|(_, cursor)| first.is_none_or(|first| *cursor <= first) && is_needed(cursor));
+        cursors.retain(|(_, cursor)| {
+            horizon.is_none_or(|horizon| *cursor <= horizon) && is_needed(cursor)
+        });
         cursors.sort_by_key(|(_, cursor)| *cursor);
         cursors.truncate(CONCURRENT_PAGES);
         cursors
