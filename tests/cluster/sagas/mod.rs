@@ -5,6 +5,7 @@ mod basics;
 mod command;
 mod control;
 mod costs;
+mod heartbeats;
 mod leftovers;
 mod limits;
 mod restores;

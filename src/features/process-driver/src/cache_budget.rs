@@ -15,6 +15,7 @@ use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation
 #[derive(Clone)]
 pub struct CacheBudget {
     used: Arc<Mutex<Reservation>>,
+    /// The total up to which large objects are admitted, and objects are pinned.
     max_bytes: usize,
     /// Pays for the work that no user of this node has asked for: timers, and the calls of other nodes.
     background: MemoryAccount,
@@ -22,7 +23,8 @@ pub struct CacheBudget {
 }
 
 impl CacheBudget {
-    /// Uses at most a quarter of the largest share of an account for large objects. Small objects always stay in memory.
+    /// Uses at most a quarter of the largest share of an account for large and for pinned objects. Other objects may use
+    /// another eighth, so that those can't displace all of them.
     pub fn new(limit: &MemoryLimit) -> Self {
         let account = limit.node_account();
         // No user can have this name.
@@ -48,7 +50,7 @@ impl CacheBudget {
     }
 
     /// Returns an empty reservation for an object. If the object was just read, `loaded` is the memory that was reserved
-    /// for the read. It is kept until the first `CacheReservation::resize`.
+    /// for the read. It is kept until the reservation first gets a size.
     pub fn reservation(&self, loaded: Option<WorkMemory>) -> CacheReservation {
         CacheReservation {
             budget: self.clone(),
@@ -66,24 +68,46 @@ pub struct CacheReservation {
 }
 
 impl CacheReservation {
-    /// Sets the size of the object. If the budget has no room for it, returns false, and the object counts as empty.
-    /// The caller must then release the object's memory.
+    /// Sets the size of the object. If the budget has no room for it, returns false, and keeps the previous size.
     #[must_use]
     pub fn resize(&mut self, size_bytes: usize) -> bool {
-        self.loaded = None;
+        let max_bytes = self.budget.max_bytes;
+        if size_bytes <= SMALL_OBJECT_BYTES {
+            self.resize_within(size_bytes, max_bytes + max_bytes / 2)
+        } else {
+            self.resize_within(size_bytes, max_bytes)
+        }
+    }
+
+    /// Like [`resize`](Self::resize), for an object that can't be evicted from now on.
+    #[must_use]
+    pub fn pin(&mut self, size_bytes: usize) -> bool {
+        let max_bytes = self.budget.max_bytes;
+        let has_room = self.budget.used.lock().size_bytes() <= max_bytes;
+        has_room && self.resize_within(size_bytes, max_bytes)
+    }
+
+    /// Sets the size even if the budget has no room. This is for an object that was pinned before.
+    pub fn force_size(&mut self, size_bytes: usize) {
+        self.resize_within(size_bytes, usize::MAX);
+    }
+
+    fn resize_within(&mut self, size_bytes: usize, max_total_bytes: usize) -> bool {
         let mut used = self.budget.used.lock();
-        let others_bytes = used.size_bytes() - self.size_bytes;
-        let fits =
-            size_bytes <= SMALL_OBJECT_BYTES || others_bytes + size_bytes <= self.budget.max_bytes;
-        self.size_bytes = if fits { size_bytes } else { 0 };
-        used.force_size(others_bytes + self.size_bytes);
-        fits
+        let total_bytes = used.size_bytes() - self.size_bytes + size_bytes;
+        if size_bytes > self.size_bytes && total_bytes > max_total_bytes {
+            return false;
+        }
+        used.force_size(total_bytes);
+        self.size_bytes = size_bytes;
+        self.loaded = None;
+        true
     }
 }
 
 impl Drop for CacheReservation {
     fn drop(&mut self) {
-        let _always_fits = self.resize(0);
+        self.force_size(0);
     }
 }
 
@@ -102,6 +126,21 @@ mod tests {
         drop(first);
         assert!(second.resize(1 << 20));
         assert_eq!(limit.used_bytes(Purpose::Caches), 1 << 20);
+    }
+
+    #[test]
+    fn small_objects_have_a_limit_that_pinned_ones_leave_room_in() {
+        let limit = MemoryLimit::new(1 << 20);
+        let budget = CacheBudget::new(&limit);
+        let fill = |admit: fn(&mut CacheReservation, usize) -> bool| {
+            let mut objects = Vec::from_iter((0..1_000).map(|_| budget.reservation(None)));
+            objects.retain_mut(|object| admit(object, 1_024));
+            objects
+        };
+        let pinned = fill(CacheReservation::pin);
+        let others = fill(CacheReservation::resize);
+        assert_eq!(pinned.len(), budget.max_bytes / 1_024);
+        assert_eq!(others.len(), pinned.len() / 2);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | task | Work for a worker. It is *ready* while it waits in a queue. |
 //! | outbox | The messages to other processes that have not been delivered yet. |
 //! | record | A single row with background work, such as a schedule. |
-//! | pinned | A process that must stay in memory, because its copy there has information that the rows lack. |
+//! | pinned | A process that must stay in memory until its next commit, because its copy there has *unstored* changes. |
 //! | preferred queue | A queue that a task uses instead of its normal one while it has a worker, such as a sticky queue. |
 //! | skipping time | For tests, the clock can jump to the next timer whenever no process has work to do. |
 //!
@@ -56,19 +56,20 @@ pub struct ProcessChange {
     pub tasks: Option<Vec<u64>>,
     /// Whether the result may be based on an outdated state if there are no writes. This saves a read.
     pub may_be_stale: bool,
+    /// Whether the state has changed although there are no writes, as after a heartbeat of a saga's task. This saves a
+    /// commit, but pins the process. If the budget for caches has no room, [`ProcessEngine::unstored_writes`] are committed.
+    pub is_unstored: bool,
 }
 
 /// Whether a process stays in memory after a transition. Unless it is pinned, it stays for about 30 s, and only within
 /// the node's budget for caches.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum CachePolicy {
+    /// The process is evicted even if it is pinned: its unstored changes no longer matter.
     Evict,
     /// The process stays unless there are many others.
     KeepUnlessFull,
     Keep,
-    /// The copy in memory has information that is not stored, so it must stay. For example, heartbeats extend the leases
-    /// of a saga's tasks only in memory.
-    Pin,
 }
 
 pub trait ProcessEngine: Send + Sync + Sized + 'static {
@@ -106,13 +107,19 @@ pub trait ProcessEngine: Send + Sync + Sized + 'static {
 
     fn size_bytes(state: &Self::State) -> usize;
 
+    /// Returns the writes that store a state with [unstored](ProcessChange::is_unstored) changes.
+    fn unstored_writes(_key: &Bytes, _state: &Self::State) -> Vec<TxnWrite> {
+        Vec::new()
+    }
+
     /// Shrinks a pinned process that exceeds the budget for caches. Keep only the information that is not stored: the
     /// rows are read again before the next transition, and [`resume`](Self::resume) then receives the shrunken copy.
     fn shrink(_state: &mut Self::State) {}
 
     /// Completes a state that was just read from the rows with the information that is not stored. `before` is the
-    /// previous copy in memory, or `None` if this driver has none, as after a change of the leader.
-    fn resume(_state: &mut Self::State, _before: Option<&Self::State>, _now_ms: u64) {}
+    /// previous copy in memory, or `None` if this driver has none. In that case, the rows lack only the unstored changes of
+    /// previous drivers, which were made before `takeover_ms`.
+    fn resume(_state: &mut Self::State, _before: Option<&Self::State>, _takeover_ms: u64) {}
 
     /// Returns the keys that a transition must read: the head, and the possible inputs. If another writer changes one of
     /// them, the transition's commit fails with a conflict.

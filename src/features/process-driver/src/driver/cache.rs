@@ -16,6 +16,8 @@ use kvorum_types::Timestamp;
 pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
 /// With more processes in memory, those with [`CachePolicy::KeepUnlessFull`] are evicted.
 const MAX_CACHED: usize = 4_096;
+/// The memory of a copy's lock, of its place in the table, and of its index entries.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
 
 pub struct CachedProcess<S> {
     pub state: S,
@@ -29,22 +31,17 @@ pub struct CachedProcess<S> {
     pub(super) checked_at: Instant,
     /// Whether the timers and queues in memory have received the `index_entries`.
     pub(super) is_published: bool,
+    /// Whether the process must be read again, for example after a transaction with an unknown outcome.
+    pub(super) is_outdated: bool,
+    /// Whether the copy has changes that are not stored. It then stays in memory until its next commit.
+    pub(super) is_pinned: bool,
     /// The memory that this copy has reserved in the node's budget for caches.
-    ///
-    /// Only a copy with a reservation may be used. So `None` also marks the copy as *outdated*, and the process must then
-    /// be read again. This happens after a transaction with an unknown outcome, for example, or if the copy has exceeded
-    /// the budget.
-    pub(super) memory: Option<CacheReservation>,
+    pub(super) memory: CacheReservation,
 }
 
-impl<S> CachedProcess<S> {
-    pub(super) fn is_outdated(&self) -> bool {
-        self.memory.is_none()
-    }
-
-    pub(super) fn mark_outdated(&mut self) {
-        self.memory = None;
-    }
+/// Estimates the memory of a process in the cache.
+pub(super) fn cached_bytes<E: ProcessEngine>(key: &[u8], state: &E::State) -> usize {
+    size_of::<CachedProcess<E::State>>() + ENTRY_OVERHEAD_BYTES + key.len() + E::size_bytes(state)
 }
 
 /// The lock of a process. Releasing it applies the cache policy.
@@ -57,31 +54,32 @@ pub struct LockedProcess<'d, E: ProcessEngine> {
 
 impl<E: ProcessEngine> LockedProcess<'_, E> {
     /// Applies the cache policy, and adjusts the copy's reservation to its new size. Returns whether the copy stays in
-    /// memory. A pinned copy always stays, but is shrunk and marked as outdated if it has no reservation.
+    /// memory.
     fn apply_cache_policy(&mut self) -> bool {
         let Some(process) = self.slot.as_mut() else {
             return false;
         };
-        let policy = E::cache_policy(&process.state, self.clock.now_ms());
-        if policy == CachePolicy::Evict
-            || (policy == CachePolicy::KeepUnlessFull && self.processes.count() > MAX_CACHED)
-        {
+        let is_wanted = match E::cache_policy(&process.state, self.clock.now_ms()) {
+            // The state of an outdated copy may be that of a failed commit, so it can't end the pin.
+            CachePolicy::Evict if process.is_outdated => false,
+            CachePolicy::Evict => return false,
+            CachePolicy::KeepUnlessFull => self.processes.count() <= MAX_CACHED,
+            CachePolicy::Keep => true,
+        };
+        let size_bytes = cached_bytes::<E>(&self.key, &process.state);
+        if is_wanted && !process.is_outdated && process.memory.resize(size_bytes) {
+            return true;
+        }
+        if !process.is_pinned {
             return false;
         }
 
-        let fits_budget = match &mut process.memory {
-            Some(memory) => memory.resize(E::size_bytes(&process.state)),
-            None => false,
-        };
-        if fits_budget {
-            return true;
-        }
-
-        // The copy is outdated, or exceeds the budget. A pinned copy has information that is not stored, and would be
-        // lost with it. `shrink` keeps this information.
-        process.mark_outdated();
+        // The budget had room for the copy when it was pinned, and the shrunken one is not larger.
+        process.is_outdated = true;
         E::shrink(&mut process.state);
-        policy == CachePolicy::Pin
+        let shrunken_bytes = cached_bytes::<E>(&self.key, &process.state);
+        process.memory.force_size(shrunken_bytes);
+        true
     }
 }
 

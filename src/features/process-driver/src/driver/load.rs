@@ -34,14 +34,14 @@ impl<E: ProcessEngine> Driver<E> {
         // If the check finds another head, it marks the copy as outdated, and the process is read again below.
         let mut is_current = false;
         if let Some(process) = slot.as_mut()
-            && !process.is_outdated()
+            && !process.is_outdated
             && (freshness == Freshness::Checked || process.checked_at.elapsed() >= MAX_CACHE_AGE)
         {
             self.check(key, process).await?;
             is_current = true;
         }
         // The borrow checker doesn't allow returning a reference from `as_mut` here, so the copy is taken and put back.
-        if let Some(process) = slot.take_if(|process| !process.is_outdated()) {
+        if let Some(process) = slot.take_if(|process| !process.is_outdated) {
             return Ok((slot.insert(process), is_current));
         }
 
@@ -58,10 +58,11 @@ impl<E: ProcessEngine> Driver<E> {
         let mut process = self.load(key, ReadAt::Latest).await?;
         self.clock.observe(process.as_of);
         let outdated_state = slot.as_ref().map(|outdated| &outdated.state);
-        E::resume(&mut process.state, outdated_state, self.clock.now_ms());
+        E::resume(&mut process.state, outdated_state, self.takeover_ms());
 
-        // Remove the timer and the obsolete tasks of the outdated copy.
+        // The new copy has taken over the unstored changes. Remove the timer and the obsolete tasks of the outdated copy.
         if let Some(outdated) = slot {
+            process.is_pinned = outdated.is_pinned;
             let old_entries = &outdated.index_entries;
             self.timers.move_stored(key, old_entries.timer_ms, None);
             self.withdraw_tasks(key, old_entries, &process.index_entries);
@@ -92,7 +93,9 @@ impl<E: ProcessEngine> Driver<E> {
                         as_of,
                         checked_at,
                         is_published: false,
-                        memory: Some(self.caches.reservation(Some(memory))),
+                        is_outdated: false,
+                        is_pinned: false,
+                        memory: self.caches.reservation(Some(memory)),
                     });
                 }
                 // If memory was lacking, wait for it, and read again. Other errors are returned.
@@ -129,7 +132,7 @@ impl<E: ProcessEngine> Driver<E> {
             }
         }
         if head_ts != process.stored_ts {
-            process.mark_outdated();
+            process.is_outdated = true;
             return Ok(false);
         }
 

@@ -20,7 +20,7 @@ use tokio::time::{Duration, sleep};
 
 use super::cache::MAX_CACHE_AGE;
 use super::state::Driver;
-use crate::engine::{CachePolicy, Freshness, ProcessEngine};
+use crate::engine::{Freshness, ProcessEngine};
 use crate::task_index::{Subqueue, parse_task_key, partition, row_key};
 use crate::timers::TICK;
 use crate::waiters::stopped;
@@ -110,6 +110,7 @@ impl<E: ProcessEngine> Driver<E> {
         }
 
         // Requests wait until this token is cancelled.
+        self.takeover_ms.get_or_init(|| self.clock.now_ms());
         self.starting.cancel();
         Ok(contents)
     }
@@ -244,10 +245,8 @@ impl<E: ProcessEngine> Driver<E> {
     async fn run_sweeps(&self, engine: &E) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let now_ms = self.clock.now_ms();
             self.processes.retain(|process| {
-                process.checked_at.elapsed() < MAX_CACHE_AGE
-                    || E::cache_policy(&process.state, now_ms) == CachePolicy::Pin
+                process.is_pinned || process.checked_at.elapsed() < MAX_CACHE_AGE
             });
             // Forget the locks of records that nobody holds. `retain` always keeps those that are held.
             self.records.locks.retain(|()| false);

@@ -67,6 +67,7 @@ pub struct Driver<E: ProcessEngine> {
     pub(super) changes: Mutex<Option<BoxStream<'static, (Bytes, bool)>>>,
     /// Cancelled once the driver knows the time, and that no backup is being restored.
     pub(super) starting: CancellationToken,
+    pub(super) takeover_ms: OnceLock<u64>,
     engine: OnceLock<Weak<E>>,
 }
 
@@ -99,6 +100,7 @@ impl<E: ProcessEngine> Driver<E> {
             delivering: Mutex::default(),
             busy: Mutex::default(),
             starting: CancellationToken::new(),
+            takeover_ms: OnceLock::new(),
             engine: OnceLock::new(),
         })
     }
@@ -127,6 +129,12 @@ impl<E: ProcessEngine> Driver<E> {
     /// Waits until the driver knows the time, and that no backup is being restored.
     pub async fn ready(&self) {
         self.starting.cancelled().await;
+    }
+
+    /// Returns the time from which this driver has accepted requests, or the current time until then.
+    pub(super) fn takeover_ms(&self) -> u64 {
+        let takeover_ms = self.takeover_ms.get().copied();
+        takeover_ms.unwrap_or_else(|| self.clock.now_ms())
     }
 
     /// Returns the numbers of processes, timers and ready tasks in memory.

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::cache::{CachedProcess, LockedProcess};
+use super::cache::{CachedProcess, LockedProcess, cached_bytes};
 use super::state::Driver;
 use crate::engine::{Freshness, ProcessChange, ProcessEngine};
 use crate::task_index::IndexEntries;
@@ -66,7 +66,7 @@ impl<E: ProcessEngine> Driver<E> {
 
         // The transaction may have been committed. Read the process later, to publish its index entries.
         if let Some(process) = locked.slot.as_mut() {
-            process.mark_outdated();
+            process.is_outdated = true;
         }
         self.retry_later(&self.timers, key, &error);
         Err(error)
@@ -89,8 +89,17 @@ impl<E: ProcessEngine> Driver<E> {
             mut writes,
             tasks: changed_tasks,
             may_be_stale,
+            is_unstored,
         } = change;
         let changed_tasks = changed_tasks.as_deref();
+
+        // A change may stay in memory only if the budget for caches has room for the copy.
+        if is_unstored && writes.is_empty() && !process.is_pinned {
+            process.is_pinned = process.memory.pin(cached_bytes::<E>(key, &process.state));
+            if !process.is_pinned {
+                writes = E::unstored_writes(key, &process.state);
+            }
+        }
 
         if writes.is_empty() {
             // Without a commit, no conflict reveals an outdated copy. So read the guards to verify it.
@@ -107,10 +116,9 @@ impl<E: ProcessEngine> Driver<E> {
             return Ok(Attempt::Done(result));
         }
 
-        // The operation has changed the copy, so it is ahead of the rows until the commit succeeds. A copy has no
-        // separate dirty flag: it counts as outdated whenever it has no memory reservation. So take the reservation
-        // out, and put it back only after the commit. After any failure, the next attempt then reads the rows again.
-        let reservation = process.memory.take();
+        // The operation has changed the copy, so it is ahead of the rows until the commit succeeds. After any failure, the
+        // next attempt reads the rows again.
+        process.is_outdated = true;
 
         // The same transaction replaces the rows of the timer and of the changed tasks.
         let old_entries = process.index_entries.take(changed_tasks);
@@ -129,7 +137,8 @@ impl<E: ProcessEngine> Driver<E> {
         }
 
         self.withdraw_tasks(key, &old_entries, &new_entries);
-        process.memory = reservation;
+        process.is_outdated = false;
+        process.is_pinned = false;
         process.index_entries.put(new_entries);
         self.publish(key, process, old_entries.timer_ms, changed_tasks);
         Ok(Attempt::Done(result))

@@ -9,7 +9,8 @@ use futures::{FutureExt, StreamExt};
 use super::support::{HOUR_MS, Job, Jobs, NOW_MS, TestStore, key, until};
 use crate::timers::MANY_TRANSIENT;
 use crate::window::MAX_WINDOW_BYTES;
-use crate::{EngineClock, ShardStore, Timers};
+use crate::{EngineClock, Freshness, ProcessChange, ShardStore, Timers};
+use kvorum_memory::{MemoryLimit, Purpose};
 use kvorum_types::codec::keyspace::{saga_range, saga_shard_starts};
 use kvorum_types::{ErrorKind, KeyRange};
 
@@ -43,6 +44,36 @@ async fn the_first_timer_needs_no_more_rows_with_200_000_open_processes_than_wit
     let few = rows_read_before_the_first_timer(200).await;
     assert_eq!(rows_read_before_the_first_timer(200_000).await, few);
     assert!(few < 10, "{few} rows");
+}
+
+#[tokio::test]
+async fn each_read_of_stored_timers_or_tasks_serves_hundreds_of_them() {
+    for count in [4_000, 40_000] {
+        let store = store_with(count, |n| Job {
+            due_ms: 1 + n,
+            ..Job::ready(1 + n)
+        });
+        let assert_work = |what: &str| {
+            let mut rows = store.0.lock();
+            let reads = std::mem::take(&mut rows.timestamps) as u64;
+            assert!(
+                reads <= 16 + count / 256,
+                "{reads} reads for {count} {what}"
+            );
+            let rows_read = std::mem::take(&mut rows.rows_read) as u64;
+            assert!(
+                rows_read <= 4 * count,
+                "{rows_read} rows for {count} {what}"
+            );
+        };
+        let jobs = Jobs::lead(&store).await;
+        until(|| jobs.fired.lock().len() as u64 == count).await;
+        assert_work("timers");
+        for _ in 0..count {
+            jobs.poll(Duration::ZERO).await.expect("a task");
+        }
+        assert_work("tasks");
+    }
 }
 
 #[tokio::test]
@@ -195,6 +226,58 @@ async fn a_step_that_renews_a_timeout_reads_nothing_and_writes_only_the_head() {
         .await
         .expect("stepped");
     until(|| store.0.lock().values.is_empty()).await;
+}
+
+async fn heartbeats(jobs: &Jobs, key: &Bytes) -> u64 {
+    let mut read = |job: &mut Job| (ProcessChange::default(), job.heartbeats);
+    let changed = jobs.driver.change(key, Freshness::Cached, &mut read).await;
+    changed.expect("read").0
+}
+
+/// Sends two heartbeats for each job. Returns the number of cached jobs, their memory, and the commits for heartbeats.
+async fn heartbeat_costs(count: u64) -> (usize, usize, u64) {
+    let store = store_with(count, |_| Job::sleeping(NOW_MS + HOUR_MS));
+    let limit = MemoryLimit::new(1 << 20);
+    let jobs = Jobs::lead_within(&store, saga_range(), &limit).await;
+    let keys = Vec::from_iter((0..count).map(|number| key(&number.to_string())));
+    for key in keys.iter().chain(&keys) {
+        jobs.change(key, |job| job.heartbeats += 1)
+            .await
+            .expect("recorded");
+    }
+    for key in &keys {
+        assert_eq!(heartbeats(&jobs, key).await, 2);
+    }
+    let commits = store.0.lock().commits - count;
+    (
+        jobs.driver.counts()[0],
+        limit.used_bytes(Purpose::Caches),
+        commits,
+    )
+}
+
+#[tokio::test]
+async fn unstored_changes_are_committed_once_the_cache_is_full() {
+    let (cached, _, commits) = heartbeat_costs(50).await;
+    assert_eq!((cached, commits), (50, 0));
+    let (few, few_bytes, _) = heartbeat_costs(500).await;
+    let (many, many_bytes, commits) = heartbeat_costs(5_000).await;
+    assert_eq!((many, many_bytes), (few, few_bytes));
+    assert!(many_bytes <= (1 << 20) * 3 / 16 && commits <= 2 * 5_000);
+}
+
+#[tokio::test]
+async fn unstored_changes_survive_a_failed_commit_that_would_have_ended_the_process() {
+    let store = store_with(1, |_| Job::sleeping(NOW_MS + HOUR_MS));
+    let jobs = Jobs::lead(&store).await;
+    jobs.change(&key("0"), |job| job.heartbeats = 1)
+        .await
+        .expect("recorded");
+    store.0.lock().failure = Some(false);
+    jobs.change(&key("0"), |job| job.due_ms = 0)
+        .await
+        .expect_err("the commit fails");
+    assert_eq!(heartbeats(&jobs, &key("0")).await, 1);
 }
 
 #[tokio::test]

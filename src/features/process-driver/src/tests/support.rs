@@ -29,6 +29,8 @@ pub struct Rows {
     deleted: HashMap<Bytes, Timestamp>,
     subscribers: Vec<Subscriber>,
     pub commits: u64,
+    /// The number of new timestamps. A read of several partitions needs one.
+    pub timestamps: usize,
     pub rows_read: usize,
     pub rows_written: usize,
     /// If set, the next commit fails. The value says whether it takes effect anyway.
@@ -85,7 +87,11 @@ impl TestStore {
 
 impl ShardStore for TestStore {
     fn now(&self) -> BoxFuture<'_, Result<Timestamp>> {
-        Box::pin(async move { Ok(Timestamp(self.0.lock().commits)) })
+        Box::pin(async move {
+            let mut rows = self.0.lock();
+            rows.timestamps += 1;
+            Ok(Timestamp(rows.commits))
+        })
     }
 
     fn recent(&self) -> BoxFuture<'_, Result<Timestamp>> {
@@ -195,6 +201,8 @@ pub struct Job {
     pub priority: u64,
     /// After the first step, the timer is a timeout.
     pub steps: u64,
+    /// A change of only this field is not stored.
+    pub heartbeats: u64,
 }
 
 impl Job {
@@ -216,9 +224,15 @@ impl Job {
         if self.due_ms == 0 && self.ready_ms == 0 {
             return TxnWrite::Delete { key: key.clone() };
         }
-        let value = [self.due_ms, self.ready_ms, self.priority, self.steps]
-            .map(u64::to_be_bytes)
-            .concat();
+        let value = [
+            self.due_ms,
+            self.ready_ms,
+            self.priority,
+            self.steps,
+            self.heartbeats,
+        ]
+        .map(u64::to_be_bytes)
+        .concat();
         TxnWrite::put(key.clone(), value.into())
     }
 }
@@ -250,7 +264,15 @@ impl Jobs {
     }
 
     pub async fn lead_range(store: &Arc<TestStore>, keys: KeyRange) -> Arc<Self> {
-        let caches = CacheBudget::new(&MemoryLimit::new(1 << 28));
+        Self::lead_within(store, keys, &MemoryLimit::new(1 << 28)).await
+    }
+
+    pub async fn lead_within(
+        store: &Arc<TestStore>,
+        keys: KeyRange,
+        limit: &MemoryLimit,
+    ) -> Arc<Self> {
+        let caches = CacheBudget::new(limit);
         let driver = Driver::new(
             EngineShard {
                 store: store.clone(),
@@ -273,10 +295,15 @@ impl Jobs {
         let mut operation = |job: &mut Job| {
             let before = *job;
             change(job);
-            let writes = Vec::from_iter((*job != before).then(|| job.head(key)));
+            let must_store = Job {
+                heartbeats: before.heartbeats,
+                ..*job
+            } != before;
+            let writes = Vec::from_iter(must_store.then(|| job.head(key)));
             (
                 ProcessChange {
                     writes,
+                    is_unstored: job.heartbeats != before.heartbeats,
                     ..ProcessChange::default()
                 },
                 *job != before,
@@ -344,6 +371,14 @@ impl ProcessEngine for Jobs {
         size_of::<Job>()
     }
 
+    fn unstored_writes(key: &Bytes, job: &Job) -> Vec<TxnWrite> {
+        vec![job.head(key)]
+    }
+
+    fn resume(job: &mut Job, before: Option<&Job>, _: u64) {
+        job.heartbeats = job.heartbeats.max(before.map_or(0, |job| job.heartbeats));
+    }
+
     fn load<'a>(
         &'a self,
         _: &'a Bytes,
@@ -359,6 +394,7 @@ impl ProcessEngine for Jobs {
                 ready_ms: field(1),
                 priority: field(2),
                 steps: field(3),
+                heartbeats: field(4),
             })
         })
     }

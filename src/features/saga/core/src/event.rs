@@ -92,7 +92,7 @@ pub enum SagaEvent {
         id: u64,
     },
     /// Reports that another engine has taken over the saga. Running attempts get one more heartbeat interval,
-    /// because heartbeats are not stored and are lost with the previous engine.
+    /// because heartbeats that were not stored are lost with the previous engine.
     TakenOver,
     /// Reports that the transaction that started the saga is committed. All timeouts count from this event,
     /// not from the creation of the saga.

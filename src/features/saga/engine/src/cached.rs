@@ -150,7 +150,22 @@ impl CachedSaga {
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
         let text_bytes =
             tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
-        self.state.carried_bytes() as usize
+        let signals = self.state.signals.iter();
+        let signal_bytes =
+            signals.map(|signal| size_of_val(signal) + signal.name.len() + signal.payload.len());
+        let attributes = self.state.attributes.iter();
+        let attribute_bytes =
+            attributes.map(|(name, value)| 2 * size_of::<String>() + name.len() + value.len());
+        self.payloads.input.len()
+            + self
+                .payloads
+                .outputs
+                .values()
+                .map(Bytes::len)
+                .sum::<usize>()
+            + signal_bytes.sum::<usize>()
+            + attribute_bytes.sum::<usize>()
+            + size_of_val(&self.state.seen_requests[..])
             + self.state.steps.len() * size_of::<StepState>()
             + text_bytes.sum::<usize>()
             + share_bytes(&self.definition)

@@ -8,8 +8,8 @@
 //! Its head then moves from its *open key* to its *closed key*. The driver always identifies a saga by its open key.
 //!
 //! A running task has a *lease*: the time by which its worker must report. Heartbeats extend leases only in memory, which
-//! saves a commit for each of them. So the cached copy can know more than the rows, and `cache_policy`, `shrink` and
-//! `resume` keep this knowledge from getting lost.
+//! saves a commit for each of them. So the cached copy can know more than the rows. The driver then pins it, and `shrink` and
+//! `resume` keep this knowledge from getting lost. If the cache is full, the driver commits the heartbeat instead.
 
 use std::slice;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ use kvorum_process_driver::{
 };
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
-    SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key, expires_ms,
-    id_from_key, open_key, task_definition, transition_reads,
+    SagaChange, SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key,
+    expires_ms, id_from_key, open_key, task_definition, transition_reads, transition_writes,
 };
 use kvorum_types::codec::keyspace::{
     SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row,
     saga_row_range,
 };
-use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, codec};
+use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite, codec};
 
 /// A saga without running or ready tasks stays in memory only if its next timer fires within this time.
 const CACHE_WINDOW_MS: u64 = 10_000;
@@ -86,10 +86,11 @@ impl ProcessEngine for SagaEngine {
         };
         let is_soon = |due_ms: u64| due_ms.saturating_sub(now_ms) <= CACHE_WINDOW_MS;
 
-        // Heartbeats extend the leases of running tasks only in memory, so such a saga must stay there.
-        if state.has_running_task(definition) {
-            CachePolicy::Pin
-        } else if Self::is_busy(saga) || state.next_due_ms(definition).is_some_and(is_soon) {
+        // A transition costs twice as much if it must read the saga. A ready task may wait in a backlog for any time.
+        if state.has_running_task(definition) || state.next_due_ms(definition).is_some_and(is_soon)
+        {
+            CachePolicy::Keep
+        } else if Self::is_busy(saga) {
             CachePolicy::KeepUnlessFull
         } else {
             CachePolicy::Evict
@@ -98,6 +99,19 @@ impl ProcessEngine for SagaEngine {
 
     fn size_bytes(saga: &Self::State) -> usize {
         saga.as_ref().map_or(0, CachedSaga::size_bytes)
+    }
+
+    fn unstored_writes(_key: &Bytes, saga: &Self::State) -> Vec<TxnWrite> {
+        let Some(CachedSaga {
+            id,
+            state,
+            definition,
+            ..
+        }) = saga
+        else {
+            return Vec::new();
+        };
+        transition_writes(id, definition, Some(state), state, &SagaChange::default())
     }
 
     /// Drops the payloads and the signals, because `resume` needs only the leases. While a commit is unfinished, `replaced`
@@ -117,16 +131,19 @@ impl ProcessEngine for SagaEngine {
     }
 
     /// Restores the extended leases in a saga that was just read, from its previous cached copy `before`. Without such a
-    /// copy, for example on a new leader, the last heartbeats are unknown. The leases of tasks with heartbeats then start
-    /// again.
-    fn resume(saga: &mut Self::State, before: Option<&Self::State>, now_ms: u64) {
+    /// copy, the heartbeats that the previous leader received are unknown. The leases of tasks with heartbeats then start
+    /// again at the takeover.
+    fn resume(saga: &mut Self::State, before: Option<&Self::State>, takeover_ms: u64) {
         let Some(saga) = saga else { return };
         if let Some(Some(before)) = before {
             saga.state
                 .copy_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
-        } else if let Ok((state, _)) =
-            apply(&saga.state, &saga.definition, now_ms, SagaEvent::TakenOver)
-        {
+        } else if let Ok((state, _)) = apply(
+            &saga.state,
+            &saga.definition,
+            takeover_ms,
+            SagaEvent::TakenOver,
+        ) {
             saga.state = state;
         }
     }

@@ -135,10 +135,12 @@ impl SagaEngine {
         // usually has none, so the driver must compare the copy with the store before a caller is told of the
         // rejection. `may_be_stale` lets the driver skip this read in all other cases.
         let may_be_stale = rejection.is_none() || !has_caller(event);
+        let is_unstored = !transition.change.must_store && transition.state != saga.state;
         let change = ProcessChange {
             writes: saga.finish(transition),
             tasks: None,
             may_be_stale,
+            is_unstored,
         };
         (
             change,

@@ -272,7 +272,7 @@ impl WorkflowEngine {
         let commit = ProcessChange {
             writes,
             tasks,
-            may_be_stale: false,
+            ..ProcessChange::default()
         };
         (commit, effects)
     }
