@@ -3,6 +3,7 @@
 
 mod consumers;
 mod killed;
+mod large_deletions;
 mod projections;
 mod retention;
 pub mod sinks;

@@ -94,7 +94,7 @@ use std::time::Duration;
 pub use builder::ClientBuilder;
 pub use changes::{
     ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized,
-    Since, SubscribeOptions,
+    Since, SubscribeOptions, TransactionPart, TransactionParts,
 };
 pub use cluster::{ClusterInfo, NodeCondition, NodeInfo, ShardInfo};
 pub use index::{

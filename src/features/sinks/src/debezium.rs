@@ -15,7 +15,7 @@ use std::str::FromStr;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kvorum_client::ChangeEvent;
 use kvorum_client::sink::SinkEvent;
-use kvorum_types::{BeforeImage, Change, Expiry, Timestamp};
+use kvorum_types::{BeforeImage, Change, Changes, Expiry, Timestamp};
 use serde_json::{Value, json};
 
 /// The format of an event.
@@ -53,16 +53,29 @@ impl Envelope {
                     row.record.expiry,
                 ))]
             }
-            ChangeEvent::Changes(transaction) => {
-                let ts = transaction.commit_ts;
-                let count = transaction.changes.len() as u64;
-                let changes = transaction.changes.iter().zip(1..);
-                changes
-                    .map(|(one, order)| self.wrap(change(name, ts, one, order, order == count)))
-                    .collect()
-            }
+            ChangeEvent::Changes(transaction) => self.documents_of_part(name, transaction, 0, true),
             ChangeEvent::Progress(_) => Vec::new(),
         }
+    }
+
+    /// Like [`documents`](Self::documents), for a [part](kvorum_client::TransactionPart) of a transaction.
+    pub fn documents_of_part(
+        self,
+        name: &str,
+        part: &Changes,
+        first_index: u64,
+        is_last: bool,
+    ) -> Vec<Value> {
+        let last_order = first_index + part.changes.len() as u64;
+        let document = |(one, order)| {
+            let ends_transaction = is_last && order == last_order;
+            self.wrap(change(name, part.commit_ts, one, order, ends_transaction))
+        };
+        part.changes
+            .iter()
+            .zip(first_index + 1..)
+            .map(document)
+            .collect()
     }
 
     /// Returns the message for an event of a sink.

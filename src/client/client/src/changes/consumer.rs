@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
+use super::{ChangeEvent, ChangeStream, Oversized, Since, SubscribeOptions};
 use crate::Client;
 use crate::decode::if_set;
 use crate::listing::Listing;
@@ -148,7 +148,8 @@ impl Client {
         options: &SubscribeOptions,
     ) -> Result<CursorState> {
         let until = self.connection.deadline.until()?;
-        let mut changes = self.subscribe(options.clone())?;
+        // Only the timestamp of the first transaction is needed.
+        let mut changes = self.subscribe_bounded(options.clone(), 0, Oversized::Omit)?;
         let first = tokio::time::timeout_at(until, changes.recv()).await.map_err(|_| {
             Error::unavailable(
                 "the oldest change could not be read before the deadline, so the consumer was not opened: \
@@ -282,6 +283,21 @@ impl Consumer {
     ///
     /// As for [`Client::subscribe`].
     pub fn subscribe(&self) -> Result<ChangeStream> {
+        self.client.subscribe(self.remaining_options())
+    }
+
+    /// Like [`subscribe`](Self::subscribe), with the limits of [`Client::subscribe_bounded`].
+    pub fn subscribe_bounded(
+        &self,
+        max_changes: usize,
+        oversized: Oversized,
+    ) -> Result<ChangeStream> {
+        self.client
+            .subscribe_bounded(self.remaining_options(), max_changes, oversized)
+    }
+
+    /// Returns the options that select the events after the last acknowledged one.
+    fn remaining_options(&self) -> SubscribeOptions {
         let cursor = self.cursor();
         // The changelog may have been truncated since the consumer was opened, so find the oldest change
         // again.
@@ -290,7 +306,7 @@ impl Consumer {
         } else {
             Since::Cursor(cursor)
         };
-        self.client.subscribe(self.options.clone().since(since))
+        self.options.clone().since(since)
     }
 
     /// Acknowledges all events up to this cursor. Returns once the new position is stored durably.

@@ -5,6 +5,7 @@
 
 mod consumer;
 mod long_polls;
+mod parts;
 mod subscriber;
 
 use std::collections::VecDeque;
@@ -24,12 +25,15 @@ use kvorum_protocol::validate;
 use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
 
 pub use consumer::{Consumer, ConsumerStatus, NamedConsumers};
+pub use parts::{TransactionPart, TransactionParts};
 
 /// The maximum number of batches of events that are buffered for the application.
 const BUFFERED_BATCHES: usize = 2;
 
 /// The deadline of each request that a subscription sends. Failed requests are retried.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
+/// The deadline is doubled after each failure, up to this limit.
+const MAX_CALL_DEADLINE: Duration = Duration::from_secs(160);
 
 /// The position where a subscription starts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -114,7 +118,7 @@ impl SubscribeOptions {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Oversized {
-    /// Delivers it with an empty list of changes. Read them with [`Client::changes_at`].
+    /// Delivers it with an empty list of changes. Read them with [`ChangeStream::parts`].
     Omit,
     /// Ends the stream with `TooOld`, as if the changelog had been truncated there.
     Fail,
@@ -132,6 +136,16 @@ pub enum ChangeEvent {
     /// A notification that all changes up to this timestamp have been delivered. The first notification after
     /// a scan contains the timestamp of the scan.
     Progress(Timestamp),
+}
+
+impl ChangeEvent {
+    /// Returns the timestamp of a transaction that was delivered without its changes.
+    pub(crate) fn omitted_ts(&self) -> Option<Timestamp> {
+        match self {
+            Self::Changes(changes) if changes.changes.is_empty() => Some(changes.commit_ts),
+            _ => None,
+        }
+    }
 }
 
 /// An event with its cursor. A subscription that starts at this cursor continues after the event.
@@ -161,6 +175,9 @@ pub struct ChangeStream {
     events: VecDeque<Delivery>,
     batches: mpsc::Receiver<Result<Vec<Delivery>>>,
     progress_target: watch::Sender<Timestamp>,
+    client: Client,
+    key_ranges: Vec<KeyRange>,
+    before_images: bool,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -226,7 +243,7 @@ impl Client {
             // The client's deadline doesn't apply to the stream, which has no end.
             client: self.with_deadline(CALL_DEADLINE),
             origin: Arc::new(cursor),
-            key_ranges,
+            key_ranges: key_ranges.clone(),
             before_images: options.before_images,
             limit,
             sender,
@@ -240,6 +257,9 @@ impl Client {
             events: VecDeque::new(),
             batches,
             progress_target,
+            client: self.clone(),
+            key_ranges,
+            before_images: options.before_images,
             _task: task,
         })
     }
@@ -326,6 +346,32 @@ impl ChangeStream {
             }
         }
         self.events.pop_front().map(Ok)
+    }
+
+    /// Returns a reader for the changes of a transaction that this stream has [omitted](Oversized::Omit), or `None` if
+    /// `event` is not such a transaction. The reader holds only one part in memory.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// use kvorum::client::{Oversized, SubscribeOptions};
+    ///
+    /// let mut changes = client.subscribe_bounded(SubscribeOptions::all(), 10_000, Oversized::Omit)?;
+    /// let delivery = changes.recv().await?;
+    /// if let Some(mut parts) = changes.parts(&delivery.event) {
+    ///     while let Some(part) = parts.next().await? {
+    ///         println!("{} more changes", part.changes.changes.len());
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn parts(&self, event: &ChangeEvent) -> Option<TransactionParts> {
+        Some(TransactionParts::new(
+            self.client.clone(),
+            &self.key_ranges,
+            event.omitted_ts()?,
+            self.before_images,
+        ))
     }
 
     /// Requests a [`ChangeEvent::Progress`] for the timestamp `ts` or a later timestamp as soon as possible,

@@ -236,7 +236,7 @@ impl Subscriber {
 
             if let Some(error) = transient_error {
                 // On a narrow link, a page with a large transaction needs longer.
-                deadline = (2 * deadline).min(16 * super::CALL_DEADLINE);
+                deadline = (2 * deadline).min(super::MAX_CALL_DEADLINE);
                 warn_occasionally(&mut last_warning_at, &error);
                 sleep(Backoff::REQUEST.steady_delay()).await;
             } else if has_advanced {
@@ -530,7 +530,7 @@ fn stream_dropped() -> Error {
 }
 
 /// Logs a warning about a transient error, but at most once in [`WARN_EVERY`].
-fn warn_occasionally(last_warning_at: &mut Instant, error: &Error) {
+pub(super) fn warn_occasionally(last_warning_at: &mut Instant, error: &Error) {
     if last_warning_at.elapsed() >= WARN_EVERY {
         tracing::warn!(%error, "changes can't be read at the moment; retrying");
         *last_warning_at = Instant::now();

@@ -22,9 +22,9 @@ use super::dead_letters::DeadLetters;
 use super::event::SinkEvent;
 use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
-use crate::{ChangeEvent, Client, CursorState, Delivery};
+use crate::{ChangeEvent, Client, CursorState, Delivery, TransactionParts};
 use kvorum_protocol::convert;
-use kvorum_types::{Change, Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Changes, Error, ErrorKind, Result, Timestamp};
 
 /// Rows of the snapshot and whole transactions, with the checkpoint after them. A key can occur several times. After a
 /// failure, the same events may be divided into other batches.
@@ -47,67 +47,8 @@ pub struct SinkBatch<'a> {
 pub(super) enum Reader {
     Start,
     /// In a transaction that is read in parts.
-    Parts(TransactionParts),
+    Parts(Box<TransactionParts>),
     End,
-}
-
-/// A transaction that is too large for a delivery, and is read from the source in parts.
-pub(super) struct TransactionParts {
-    commit_ts: Timestamp,
-    /// The ranges that are still to be read. The next one is at the end.
-    unread: Vec<KeyRange>,
-    /// The last change so far. It is held back until it is known whether it ends the transaction.
-    held: Option<Box<Change>>,
-    next_index: u64,
-}
-
-impl TransactionParts {
-    fn new(commit_ts: Timestamp, ranges: &[KeyRange]) -> Self {
-        Self {
-            commit_ts,
-            unread: ranges.iter().rev().cloned().collect(),
-            held: None,
-            next_index: 0,
-        }
-    }
-
-    /// Returns at least one event, or `None` at the end of the transaction.
-    async fn next(
-        &mut self,
-        source: &Client,
-        sink: &Arc<str>,
-        before_images: bool,
-    ) -> Result<Option<Vec<SinkEvent>>> {
-        while let Some(range) = self.unread.last() {
-            let (part, rest) = source
-                .changes_at(range.clone(), self.commit_ts, before_images)
-                .await?;
-            self.unread.pop();
-            self.unread.extend(rest);
-            let is_last_part = self.unread.is_empty();
-
-            // The last event of the transaction must be marked, but the remaining parts may turn out to be empty. So
-            // the last change of each part is held back, and is returned with the next part.
-            let mut changes = part.changes;
-            if let Some(held) = self.held.take() {
-                changes.insert(0, *held);
-            }
-            if !is_last_part {
-                self.held = changes.pop().map(Box::new);
-            }
-            if changes.is_empty() {
-                continue;
-            }
-
-            let mut events = SinkEvent::of_changes(sink, changes, self.commit_ts, self.next_index);
-            self.next_index += events.len() as u64;
-            if is_last_part {
-                mark_last(&mut events);
-            }
-            return Ok(Some(events));
-        }
-        Ok(None)
-    }
 }
 
 impl SinkBatch<'_> {
@@ -152,12 +93,23 @@ impl SinkBatch<'_> {
         Ok(Some(events))
     }
 
+    /// Returns the timestamp of the batch's transaction if it was delivered without its changes.
+    pub(super) fn omitted_ts(&self) -> Option<Timestamp> {
+        self.deliveries.first()?.event.omitted_ts()
+    }
+
     async fn read_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
         let sink: Arc<str> = self.sink.name.as_str().into();
         if matches!(self.reader, Reader::Start)
-            && let Some(commit_ts) = self.deliveries.first().and_then(oversized)
+            && let Some(commit_ts) = self.omitted_ts()
         {
-            self.reader = Reader::Parts(TransactionParts::new(commit_ts, &self.sink.ranges));
+            let parts = TransactionParts::new(
+                self.source.clone(),
+                &self.sink.ranges,
+                commit_ts,
+                self.before_images,
+            );
+            self.reader = Reader::Parts(Box::new(parts));
         }
         match &mut self.reader {
             Reader::Start => {
@@ -165,7 +117,14 @@ impl SinkBatch<'_> {
                 let events = self.buffered_events(&sink);
                 Ok((!events.is_empty()).then_some(events))
             }
-            Reader::Parts(parts) => parts.next(self.source, &sink, self.before_images).await,
+            Reader::Parts(parts) => Ok(parts.try_next().await?.map(|part| {
+                let Changes { commit_ts, changes } = part.changes;
+                let mut events = SinkEvent::of_changes(&sink, changes, commit_ts, part.first_index);
+                if part.is_last {
+                    mark_last(&mut events);
+                }
+                events
+            })),
             Reader::End => Ok(None),
         }
     }
@@ -264,14 +223,6 @@ impl SinkBatch<'_> {
     pub fn too_large(&mut self, error: Error) -> Error {
         self.is_too_large = true;
         error
-    }
-}
-
-/// Returns the timestamp of a transaction that was delivered without its changes.
-pub(super) fn oversized(delivery: &Delivery) -> Option<Timestamp> {
-    match &delivery.event {
-        ChangeEvent::Changes(changes) if changes.changes.is_empty() => Some(changes.commit_ts),
-        _ => None,
     }
 }
 

@@ -37,7 +37,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::batch::{Reader, SinkBatch, count_rows, oversized};
+use super::batch::{Reader, SinkBatch, count_rows};
 use super::checkpoint::{Checkpoint, Position};
 use super::dead_letters::DeadLetters;
 use super::foreign_rows::ForeignRows;
@@ -456,7 +456,7 @@ impl Driver {
     /// Returns the number of events for the next batch. An oversized transaction is a batch of its own.
     fn batch_length(&self, queue: &[Delivery]) -> usize {
         let allowed = queue.iter().take(self.batch_events);
-        let ordinary = allowed.take_while(|delivery| oversized(delivery).is_none());
+        let ordinary = allowed.take_while(|delivery| delivery.event.omitted_ts().is_none());
         ordinary.count().max(1)
     }
 

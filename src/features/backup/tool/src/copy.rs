@@ -18,7 +18,7 @@
 //! stream has reached instead.
 //!
 //! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
-//! limited to a share of the backup.
+//! limited to a share of the backup. It also loses the files of a large deletion whose changes are not all copied yet.
 
 use std::time::Duration;
 
@@ -34,11 +34,11 @@ use crate::source::BackupSource;
 use kvorum_backup_format::manifest::{
     DataFile, DataFileBuilder, Manifest, ResumePoint, Section, SnapshotPart, system_ranges,
 };
-use kvorum_client::{ChangeEvent, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, Oversized, Since, SubscribeOptions, TransactionParts};
 use kvorum_protocol::v1::BackupRow;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Change, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp, limits};
 
 /// The backup fails if no change and no progress arrives for this time.
 const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
@@ -100,6 +100,11 @@ impl CopyState<'_> {
         let elapsed = |ts: Timestamp| ts.0.saturating_sub(self.manifest.first_ts().0).max(1) as f64;
         let total_per_copied = elapsed(self.manifest.ts) / elapsed(through);
         (self.written_bytes as f64 * total_per_copied) as u64
+    }
+
+    fn push_file(&mut self, file: DataFile) {
+        self.written_bytes += file.size_bytes;
+        self.manifest.files.push(file);
     }
 
     async fn renew_protection(&mut self) -> Result<()> {
@@ -237,28 +242,27 @@ impl RowCopier<'_> {
         let until = state.manifest.ts;
         // A later backup builds on this one, and needs the changes of a restore that is unfinished now.
         let options = SubscribeOptions::all().since(Since::Timestamp(after));
-        let mut stream = client.including_offline().subscribe(options)?;
+        let mut stream = client.including_offline().subscribe_bounded(
+            options,
+            limits::MAX_TXN_KEYS,
+            Oversized::Omit,
+        )?;
         stream.request_progress(until);
         let mut rows = DataFileBuilder::new(BytesMut::new());
         loop {
-            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.recv()).await.map_err(|_| {
-                Error::unavailable(
-                    "the cluster sends no changes, probably because a shard is unavailable: retry later",
-                )
-            })?;
-            let transaction = match delivery?.event {
+            let event = within_timeout(stream.recv()).await?.event;
+            let parts = stream.parts(&event);
+            let transaction = match event {
                 ChangeEvent::Changes(transaction) if transaction.commit_ts <= until => transaction,
                 ChangeEvent::Progress(ts) if ts < until => continue,
                 _ => break,
             };
             let commit_ts = transaction.commit_ts;
-            rows.extend(
-                transaction
-                    .changes
-                    .into_iter()
-                    .map(|change| row_of(change, commit_ts))
-                    .collect(),
-            );
+            if let Some(parts) = parts {
+                rows = self.copy_large_transaction(state, rows, parts).await?;
+                continue;
+            }
+            rows.extend(rows_of(transaction));
             if rows.size_bytes() >= self.file_bytes(state) {
                 rows = DataFileBuilder::new(self.write_changes(state, rows, commit_ts).await?);
             }
@@ -267,6 +271,37 @@ impl RowCopier<'_> {
             self.write_changes(state, rows, until).await?;
         }
         Ok(())
+    }
+
+    /// Writes `rows` and the changes of the following transaction, which can have any size, to files. Returns an empty builder.
+    async fn copy_large_transaction(
+        &self,
+        state: &mut CopyState<'_>,
+        mut rows: DataFileBuilder,
+        mut parts: TransactionParts,
+    ) -> Result<DataFileBuilder> {
+        let id = state.manifest.id();
+        let mut files = Vec::new();
+        while let Some(part) = within_timeout(parts.next()).await? {
+            let commit_ts = part.changes.commit_ts;
+            rows.extend(rows_of(part.changes));
+            if part.is_last {
+                // A backup can't resume within a transaction, so the progress lists all of its files or none.
+                for file in files.drain(..) {
+                    state.push_file(file);
+                }
+                rows = DataFileBuilder::new(self.write_changes(state, rows, commit_ts).await?);
+            } else if rows.size_bytes() >= self.file_bytes(state) {
+                let (file, buffer) = self
+                    .location
+                    .write_rows(&id, Section::Changes, rows)
+                    .await?;
+                files.push(file);
+                rows = DataFileBuilder::new(buffer);
+                state.renew_protection().await?;
+            }
+        }
+        Ok(rows)
     }
 
     /// Copies the changes of system records since the previous backup, one range after another.
@@ -356,8 +391,7 @@ impl RowCopier<'_> {
 
     /// Adds a file that has been written. The resume point must already be past its rows.
     async fn add_file(&self, state: &mut CopyState<'_>, file: DataFile) -> Result<()> {
-        state.written_bytes += file.size_bytes;
-        state.manifest.files.push(file);
+        state.push_file(file);
         let files = state.manifest.files.len();
         let unsaved_files = files - state.saved_files;
         if unsaved_files > files / FILES_PER_UNSAVED_FILE {
@@ -371,6 +405,19 @@ impl RowCopier<'_> {
         (self.progress)("writing", state.written_bytes, Some(total_bytes));
         state.renew_protection().await
     }
+}
+
+async fn within_timeout<T>(changes: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(CHANGES_TIMEOUT, changes).await.map_err(|_| {
+        Error::unavailable(
+            "the cluster sends no changes, probably because a shard is unavailable: retry later",
+        )
+    })?
+}
+
+fn rows_of(Changes { commit_ts, changes }: Changes) -> Vec<BackupRow> {
+    let rows = changes.into_iter().map(|change| row_of(change, commit_ts));
+    rows.collect()
 }
 
 fn row_of(change: Change, commit_ts: Timestamp) -> BackupRow {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::os::fd::AsFd;
@@ -21,6 +22,11 @@ pub fn stdout() -> BufferedOutput {
 impl BufferedOutput {
     pub fn print(&mut self, text: impl Into<Text>) -> io::Result<()> {
         write_lines(&mut self.0, &text.into())
+    }
+
+    /// Prints a part of a line. [`print`](Self::print) adds the rest.
+    pub fn print_fragment(&mut self, text: impl Display) -> io::Result<()> {
+        write!(self.0, "{}", escape_controls(&text.to_string()))
     }
 
     pub fn flush(&mut self) -> io::Result<()> {

@@ -31,11 +31,12 @@ use crate::watch::consumer::AckToken;
 use crate::{input, output, serve};
 use exec::Exec;
 use kvorum_client::{
-    ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions,
+    ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Oversized, Since,
+    SubscribeOptions, TransactionParts,
 };
 use kvorum_protocol::convert;
 use kvorum_sinks::Envelope;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, limits};
 use print::{AckTokens, Printer};
 
 const EXAMPLES: &str = "\
@@ -214,8 +215,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         None => None,
     };
     let changes = match &consumer {
-        Some(consumer) => consumer.subscribe()?,
-        None => client.subscribe(options)?,
+        Some(consumer) => consumer.subscribe_bounded(limits::MAX_TXN_KEYS, Oversized::Omit)?,
+        None => client.subscribe_bounded(options, limits::MAX_TXN_KEYS, Oversized::Omit)?,
     };
     if let Some(until) = args.until {
         changes.request_progress(until);
@@ -475,7 +476,8 @@ impl Watcher<'_> {
             if self.is_past(&delivery.event) {
                 break;
             }
-            let is_delivered = self.deliver(&mut out, &delivery, &stop).await?;
+            let parts = changes.parts(&delivery.event);
+            let is_delivered = self.deliver(&mut out, &delivery, parts, &stop).await?;
             if !is_delivered || self.is_last(&delivery.event) || stop.is_cancelled() {
                 break;
             }
@@ -484,45 +486,83 @@ impl Watcher<'_> {
         Ok(Exit::Success)
     }
 
-    /// Prints an event, or runs the command for it. Returns `false` if `stop` was cancelled before the
-    /// command had succeeded.
+    /// Prints an event, or runs the command for it, and prepares its acknowledgement. `parts` has the changes of a large
+    /// transaction. Returns `false` if `stop` was cancelled before the whole event was delivered.
     async fn deliver(
         &mut self,
         out: &mut BufferedOutput,
         delivery: &Delivery,
+        parts: Option<TransactionParts>,
         stop: &CancellationToken,
     ) -> Result<bool, CliError> {
         let is_progress = matches!(delivery.event, ChangeEvent::Progress(_));
         let cursor = delivery.cursor();
-        match &mut self.mode {
-            DeliveryMode::Exec(exec) => {
-                let has_succeeded = exec.handle(&delivery.event, stop).await?;
-                if !has_succeeded {
-                    return Ok(false);
-                }
-                self.pending_ack = Some(cursor);
-                if !is_progress {
-                    // Acknowledge immediately, so that the command is not run again for this event after a crash.
-                    self.acknowledge(out).await?;
-                }
+        let tokens = match &self.mode {
+            DeliveryMode::PrintWithTokens(acks) => Some(acks.tokens(&cursor)),
+            DeliveryMode::Exec(_) | DeliveryMode::Print => None,
+        };
+        let is_delivered = match (parts, &self.mode) {
+            (Some(parts), _) => {
+                self.deliver_parts(out, delivery, parts, tokens.as_ref(), stop)
+                    .await?
             }
-            DeliveryMode::Print => {
-                self.printer.print(out, delivery, None)?;
+            (None, DeliveryMode::Exec(exec)) => exec.handle(&delivery.event, stop).await?,
+            (None, _) => {
+                self.printer.print(out, delivery, tokens.as_ref())?;
+                true
+            }
+        };
+        if !is_delivered {
+            return Ok(false);
+        }
+
+        match &mut self.mode {
+            DeliveryMode::Exec(_) if !is_progress => {
+                // Acknowledge immediately, so that the command is not run again for this event after a crash.
                 self.pending_ack = Some(cursor);
+                self.acknowledge(out).await?;
             }
             DeliveryMode::PrintWithTokens(acks) if self.printer.prints(&delivery.event) => {
-                self.printer
-                    .print(out, delivery, Some(&acks.tokens(&cursor)))?;
                 acks.record_printed(cursor);
                 self.pending_ack = None;
             }
-            // The user doesn't see this progress event. It becomes the target of the next idle advance.
-            DeliveryMode::PrintWithTokens(_) => self.pending_ack = Some(cursor),
+            // With tokens, this is a progress event that the user doesn't see. It becomes the target of the next idle advance.
+            _ => self.pending_ack = Some(cursor),
         }
         if !is_progress {
             self.delivered += 1;
         }
         Ok(true)
+    }
+
+    /// Prints the parts of a large transaction, or runs the command for them. Returns `false` if `stop` was cancelled before
+    /// the last one was delivered.
+    async fn deliver_parts(
+        &self,
+        out: &mut BufferedOutput,
+        delivery: &Delivery,
+        mut parts: TransactionParts,
+        tokens: Option<&AckTokens>,
+        stop: &CancellationToken,
+    ) -> Result<bool, CliError> {
+        while let Some(part) = stop.run_until_cancelled(parts.next()).await {
+            let Some(part) = part? else { return Ok(true) };
+            let is_last = part.is_last;
+            if let DeliveryMode::Exec(exec) = &self.mode {
+                if !exec
+                    .handle(&ChangeEvent::Changes(part.changes), stop)
+                    .await?
+                {
+                    return Ok(false);
+                }
+            } else {
+                self.printer.print_part(out, delivery, &part, tokens)?;
+            }
+            if is_last {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Acknowledges the events that were printed, or for which the command succeeded. With `--ack manual`,

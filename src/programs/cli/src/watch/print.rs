@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, BufferedOutput, OutputFormat, Text, cells};
 use crate::watch::consumer::AckToken;
-use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row};
+use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row, TransactionPart};
 use kvorum_sinks::Envelope;
 
 pub struct Printer {
@@ -57,63 +57,92 @@ impl Printer {
         }
 
         if let Some((envelope, name)) = &self.envelope {
-            let documents = envelope.documents(name, &delivery.event);
-            let count = documents.len();
-            for (position, document) in documents.into_iter().enumerate() {
-                let is_last = position + 1 == count;
-                let ack = tokens.map(|tokens| tokens.for_line(is_last));
-                out.print(document.with_some("ack", ack))?;
-            }
-            return Ok(());
+            return print_documents(out, envelope.documents(name, &delivery.event), tokens, true);
         }
-
         match self.format {
-            OutputFormat::Json => {
-                let ack = tokens.map(|tokens| tokens.after.to_string());
-                let object = self
-                    .json(&delivery.event)
-                    .with("cursor", delivery.cursor().to_string())
-                    .with_some("ack", ack);
-                out.print(object)
-            }
+            OutputFormat::Json => out.print(self.json_line(delivery, tokens)),
             OutputFormat::Text => out.print(self.text(&delivery.event, tokens)),
         }
     }
 
+    /// Prints a part of a transaction that `delivery` has omitted. All parts together have the same output as
+    /// [`print`](Self::print) has for a whole transaction.
+    pub fn print_part(
+        &self,
+        out: &mut BufferedOutput,
+        delivery: &Delivery,
+        part: &TransactionPart,
+        tokens: Option<&AckTokens>,
+    ) -> io::Result<()> {
+        if let Some((envelope, name)) = &self.envelope {
+            let documents =
+                envelope.documents_of_part(name, &part.changes, part.first_index, part.is_last);
+            return print_documents(out, documents, tokens, part.is_last);
+        }
+        if self.format == OutputFormat::Text {
+            return out.print(self.changes_text(&part.changes, tokens, part.is_last));
+        }
+
+        // The line of an omitted transaction has one list, which is empty. The changes are printed between its brackets.
+        let line = self.json_line(delivery, tokens).to_string();
+        let (head, tail) = line.split_once("[]").expect("the line has an empty list");
+        for (change, index) in part.changes.changes.iter().zip(part.first_index..) {
+            let object = change_object(change, self.hex);
+            match index {
+                0 => out.print_fragment(format_args!("{head}[{object}"))?,
+                _ => out.print_fragment(format_args!(",{object}"))?,
+            }
+        }
+        if part.is_last {
+            out.print(format_args!("]{tail}"))?;
+        }
+        Ok(())
+    }
+
+    fn json_line(&self, delivery: &Delivery, tokens: Option<&AckTokens>) -> Value {
+        self.json(&delivery.event)
+            .with("cursor", delivery.cursor().to_string())
+            .with_some("ack", tokens.map(|tokens| tokens.after.to_string()))
+    }
+
     fn text(&self, event: &ChangeEvent, tokens: Option<&AckTokens>) -> Text {
-        let line = |is_last, columns: &[String]| {
-            let ack = tokens.map(|tokens| tokens.for_line(is_last));
-            Text::columns(ack.iter().chain(columns))
-        };
         match event {
             ChangeEvent::Row(Row { key, record }) => {
                 let key = output::key(key, self.hex);
                 let value = output::line_bytes(&record.value, self.hex);
-                line(true, &cells![record.commit_ts, "row", key, value])
+                text_line(tokens, true, &cells![record.commit_ts, "row", key, value])
             }
-            ChangeEvent::Progress(ts) => line(true, &cells![ts, "progress"]),
-            ChangeEvent::Changes(Changes { commit_ts, changes }) => {
-                let mut text = Text::default();
-                for (position, change) in changes.iter().enumerate() {
-                    let kind = if change.value.is_some() {
-                        "put"
-                    } else {
-                        "delete"
-                    };
-                    let key = output::key(&change.key, self.hex);
-                    let mut columns = vec![commit_ts.to_string(), kind.to_owned(), key];
-                    columns.extend(
-                        change
-                            .value
-                            .iter()
-                            .map(|value| output::line_bytes(value, self.hex)),
-                    );
-                    columns.extend(self.text_before(&change.before));
-                    text.push(line(position + 1 == changes.len(), &columns));
-                }
-                text
-            }
+            ChangeEvent::Progress(ts) => text_line(tokens, true, &cells![ts, "progress"]),
+            ChangeEvent::Changes(changes) => self.changes_text(changes, tokens, true),
         }
+    }
+
+    fn changes_text(
+        &self,
+        Changes { commit_ts, changes }: &Changes,
+        tokens: Option<&AckTokens>,
+        ends_event: bool,
+    ) -> Text {
+        let mut text = Text::default();
+        for (position, change) in changes.iter().enumerate() {
+            let kind = if change.value.is_some() {
+                "put"
+            } else {
+                "delete"
+            };
+            let key = output::key(&change.key, self.hex);
+            let mut columns = vec![commit_ts.to_string(), kind.to_owned(), key];
+            columns.extend(
+                change
+                    .value
+                    .iter()
+                    .map(|value| output::line_bytes(value, self.hex)),
+            );
+            columns.extend(self.text_before(&change.before));
+            let is_last = ends_event && position + 1 == changes.len();
+            text.push(text_line(tokens, is_last, &columns));
+        }
+        text
     }
 
     fn text_before(&self, before: &BeforeImage) -> Option<String> {
@@ -139,6 +168,26 @@ impl Printer {
             }
         }
     }
+}
+
+fn text_line(tokens: Option<&AckTokens>, is_last: bool, columns: &[String]) -> Text {
+    let ack = tokens.map(|tokens| tokens.for_line(is_last));
+    Text::columns(ack.iter().chain(columns))
+}
+
+fn print_documents(
+    out: &mut BufferedOutput,
+    documents: Vec<Value>,
+    tokens: Option<&AckTokens>,
+    ends_event: bool,
+) -> io::Result<()> {
+    let count = documents.len();
+    for (position, document) in documents.into_iter().enumerate() {
+        let is_last = ends_event && position + 1 == count;
+        let ack = tokens.map(|tokens| tokens.for_line(is_last));
+        out.print(document.with_some("ack", ack))?;
+    }
+    Ok(())
 }
 
 pub fn row_object(row: &Row, hex: bool) -> Value {

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::deleted_ranges::DeletedRanges;
 use super::record::{Authorship, SinkRecord};
-use crate::sink::batch::{SinkBatch, oversized};
+use crate::sink::batch::SinkBatch;
 use crate::sink::event::SinkEvent;
 use crate::sink::foreign_rows::ForeignRows;
 use crate::sink::info::SinkInfo;
@@ -162,7 +162,7 @@ impl TargetTxn {
     /// It fits into a transaction of the target only if [`DeletedRanges`] can combine its deletions into ranges. The
     /// deletions that these ranges cover are omitted from the events.
     pub async fn collect(&self, batch: &mut SinkBatch<'_>) -> Result<(Events, Vec<KeyRange>)> {
-        let is_oversized = batch.deliveries.first().and_then(oversized).is_some();
+        let is_oversized = batch.omitted_ts().is_some();
         let mut deleted = DeletedRanges::new(self.client.snapshot(self.ts), self.ranges.clone());
         let mut events = Events::new();
         while let Some(part) = batch.next_events().await? {
