@@ -181,7 +181,7 @@ async fn a_killed_leader_is_replaced() {
 }
 
 async fn put_repeatedly(client: Client, key: String) {
-    for n in 0_u64.. {
+    for n in 0..u64::MAX {
         client.put(&key, n.to_string()).await.expect("written");
     }
 }

@@ -415,7 +415,7 @@ async fn put_forever(
     put_results: Arc<Mutex<PutResults>>,
 ) {
     let nodes = clients.len();
-    for number in 0.. {
+    for number in 0..usize::MAX {
         let began = Instant::now();
         let result = clients[number % nodes].put(bystander_put(number)).await;
         {

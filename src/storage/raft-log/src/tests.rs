@@ -209,7 +209,7 @@ fn run(expected: &mut Expected, group: ShardId, term: u64, step: &Step) -> Vec<L
                 .entries
                 .values()
                 .take(count as usize)
-                .last()
+                .next_back()
                 .map(|entry| entry.log_id)
             else {
                 return Vec::new();

@@ -237,8 +237,8 @@ impl WriteBuffer {
 
             // Reads of `current` use the lanes of its keyspaces. The write-back uses the lane of the family.
             if segment.family == Family::Current {
-                for keyspace in 0..KEYSPACES {
-                    if segment.keyspaces[keyspace] {
+                for (keyspace, has_rows) in segment.keyspaces.into_iter().enumerate() {
+                    if has_rows {
                         add_to(FAMILIES + keyspace);
                     }
                 }

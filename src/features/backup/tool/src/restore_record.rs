@@ -176,15 +176,14 @@ pub(crate) fn other_restore(other: &RestoreProgress) -> Error {
     let RestoreProgress {
         backup, cluster_id, ..
     } = other;
-    let what;
-    let source;
-    if backup == IMPORT {
-        what = "import";
-        source = cluster_id.clone();
+    let (what, source) = if backup == IMPORT {
+        ("import", cluster_id.clone())
     } else {
-        what = "restore";
-        source = format!("backup {backup} of cluster {cluster_id}");
-    }
+        (
+            "restore",
+            format!("backup {backup} of cluster {cluster_id}"),
+        )
+    };
     Error::invalid(format!(
         "another {what}, from {source}, is unfinished. Nothing was written: rerun that {what} with its original \
          location and options, or delete its data with `kvorum backup abandon-restore`"

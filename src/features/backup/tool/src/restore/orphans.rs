@@ -132,19 +132,21 @@ impl RunningRestore<'_> {
         if count == 0 {
             return Ok(());
         }
-        let cause;
-        let remedy;
-        if self.state.options.prefix.is_some() {
-            cause = "it doesn't have their leases, and --prefix restores no leases".to_owned();
-            remedy = "restore into a new cluster without --prefix".to_owned();
+        let (cause, remedy) = if self.state.options.prefix.is_some() {
+            (
+                "it doesn't have their leases, and --prefix restores no leases",
+                "restore into a new cluster without --prefix".to_owned(),
+            )
         } else {
-            cause = "their leases existed only between two backups of version 1".to_owned();
-            remedy = format!(
-                "use the timestamp of a backup, such as {} or {}",
-                last.first_ts(),
-                last.ts
-            );
-        }
+            (
+                "their leases existed only between two backups of version 1",
+                format!(
+                    "use the timestamp of a backup, such as {} or {}",
+                    last.first_ts(),
+                    last.ts
+                ),
+            )
+        };
         Err(Error::invalid(format!(
             "the cluster would delete {count} of the restored keys, because {cause}. Nothing was written: {remedy}, or \
              add --allow-missing-leases to accept the loss of these keys"
