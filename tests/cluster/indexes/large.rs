@@ -133,6 +133,7 @@ async fn bulk_work_waits_for_its_indexes_but_not_for_a_halted_one() {
     let client = cluster.client().await;
     let names = IndexSpec::new("names", IndexKind::Value).on("$.name");
     let halting = IndexSpec::new("halting", IndexKind::Sum)
+        .on("$.team")
         .measure("$.name")
         .on_error(RowErrorPolicy::Halt);
     create(&client, vec![names, halting]).await;

@@ -192,9 +192,10 @@ async fn the_indexes_of_version_1_answer_for_their_dead_letters() -> Result<()> 
         client.query("spent").page().await?.items[0].json["sum"].as_f64(),
         Some(22.5)
     );
-    for name in ["spent", "by_who", "by_tag", "words"] {
+    // The text index of the fixture has the words of Unicode 17, so it alone is rebuilt.
+    for (name, version) in [("spent", 1), ("by_who", 1), ("by_tag", 1), ("words", 2)] {
         let page = client.query(name).page().await?;
-        assert_eq!((page.version, page.dead_letters), (1, 0));
+        assert_eq!((page.version, page.dead_letters), (version, 0));
         check_equal(&client, name).await;
     }
 

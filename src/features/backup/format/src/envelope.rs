@@ -35,6 +35,8 @@ const CHECKSUM_BYTES: usize = 16;
 /// To decide about compression, [`SAMPLE_BYTES`] of the content are compressed at this interval.
 const SAMPLE_INTERVAL_BYTES: usize = 1024 * 1024;
 const SAMPLE_BYTES: usize = 32 * 1024;
+/// LZ4 can't compress data by more than this factor.
+const MAX_COMPRESSION: usize = 255;
 
 /// The key with which backups are encrypted.
 #[derive(Clone)]
@@ -225,8 +227,12 @@ pub(crate) fn decrypt(
 }
 
 pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>> {
-    // The library checks the size field before it allocates this size.
-    lz4_flex::block::decompress_size_prepended(body).map_err(damaged)
+    let (size_bytes, block) = lz4_flex::block::uncompressed_size(body).map_err(damaged)?;
+    // Check the size before it is allocated.
+    if size_bytes > block.len().saturating_mul(MAX_COMPRESSION) {
+        return Err(damaged("its size field is wrong"));
+    }
+    lz4_flex::block::decompress(block, size_bytes).map_err(damaged)
 }
 
 pub fn damaged(reason: impl std::fmt::Display) -> Error {
