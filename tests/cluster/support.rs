@@ -599,7 +599,8 @@ impl Cluster {
                     .iter()
                     .map(|(_, replica)| replica.applied_index)
                     .collect();
-                if indexes.windows(2).any(|pair| pair[0] != pair[1]) {
+                let is_complete = indexes.len() >= self.nodes.len().min(REPLICAS);
+                if !is_complete || indexes.windows(2).any(|pair| pair[0] != pair[1]) {
                     return Err(format!("shard {shard}: applied indexes {indexes:?}"));
                 }
             }

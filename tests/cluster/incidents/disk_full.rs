@@ -645,7 +645,7 @@ async fn slow_as_root_one_deletion_is_paced_by_the_space_that_it_needs() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow, and needs root: run scripts/test --full"]
 async fn slow_as_root_a_damaged_node_gives_up_its_replica_only_if_it_can_get_it_back() {
-    for (thousands, random_bytes, fits) in [(20, 2000, true), (80, 8, true), (40, 2000, false)] {
+    for (thousands, random_bytes, fits) in [(40, 2000, true), (80, 8, true), (56, 2000, false)] {
         let disk = SmallDisk::mount();
         let mut cluster = disk.cluster(3).await;
         write_rows(&cluster.client().await, thousands, random_bytes).await;

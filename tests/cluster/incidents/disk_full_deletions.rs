@@ -13,9 +13,10 @@ use tokio::time::{Instant, sleep};
 
 use super::disk_full::{SmallDisk, cluster_on, write_mib};
 use super::{command, require};
-use crate::support::{Cluster, WITH_ETCD, eventually};
+use crate::support::{Cluster, Process, WITH_ETCD, eventually};
 
 const DISK_MIB: u64 = 200;
+const DEFAULT_MAX_MOVES: u32 = 2;
 const KEYS_PER_TXN: usize = 500;
 /// The first refusals end when the nodes have shrunk their logs.
 const REFUSED_FOR: Duration = Duration::from_secs(3);
@@ -38,6 +39,8 @@ impl FullCluster {
     async fn start() -> Self {
         let disks = [(); 3].map(|()| SmallDisk::mount_with(DISK_MIB, ""));
         let cluster = cluster_on(&disks, 3, &[WITH_ETCD]).await;
+        // As by default. A follower that misses deletions may have room for a snapshot only in place of its replica.
+        cluster.set_max_moves(DEFAULT_MAX_MOVES).await;
         let client = cluster.client().await;
         client.put("kept", "1").await.expect("written");
         Self {
@@ -115,6 +118,12 @@ impl FullCluster {
             }
         };
 
+        let recovery = async {
+            tokio::join!(first_write, deletion);
+            self.cluster.assert_equal_replicas().await;
+            println!("the replicas are equal after {:.1?}", began.elapsed());
+        };
+
         let mut least_bytes = u64::MAX;
         let measure = async {
             loop {
@@ -124,14 +133,13 @@ impl FullCluster {
             }
         };
         tokio::select! {
-            _ = async { tokio::join!(first_write, deletion) } => {}
+            () = recovery => {}
             () = measure => {}
         }
         println!("at least {} KiB were free", least_bytes >> 10);
         assert!(least_bytes > 1 << 20, "a disk was almost exhausted");
 
         assert!(self.client.get("kept").await.expect("read").is_some());
-        self.cluster.assert_equal_replicas().await;
     }
 }
 
@@ -178,6 +186,27 @@ async fn slow_as_root_concurrent_deleters_free_three_full_disks() {
         full.wait_until_deleted().await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow, and needs root: run scripts/test --full"]
+async fn slow_as_root_a_node_that_has_missed_deletions_recovers_on_its_full_disk() {
+    let mut full = FullCluster::start().await;
+    full.fill_plainly().await;
+    let client = full.client.with_deadline(Duration::from_secs(120));
+    full.cluster.nodes[2].kill();
+    // This is more than a disk has room for, so the others purge their logs.
+    for prefix in ["old/000", "old/001", "old/002"] {
+        client.delete_prefix(prefix).await.expect("deleted");
+    }
+
+    full.cluster.nodes[2].start();
+    full.assert_is_freed_by(async {
+        client.delete_prefix("old/").await.expect("deleted");
+    })
+    .await;
+    let mut logs = full.cluster.nodes.iter().map(Process::log);
+    assert!(logs.any(|log| log.contains("sending a snapshot")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -90,7 +90,7 @@ impl DiskUsage {
     }
 
     /// The space for the largest compaction. The store may begin one after any flush.
-    fn compaction_bytes(self) -> u64 {
+    pub fn compaction_bytes(self) -> u64 {
         12 * self.table_file_bytes()
     }
 

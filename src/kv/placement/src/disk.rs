@@ -22,17 +22,22 @@ pub(super) const FULL_PERCENT: u64 = 90;
 /// The space for the Raft log of a new replica, but at most a tenth of the capacity: a node that is short of space
 /// shrinks its log.
 const LOG_BYTES: u64 = 64 << 20;
-/// Up to this much of a replica is counted twice, because its installation copies and compacts one range after the other.
-const INSTALL_BYTES: u64 = 128 << 20;
+/// An installation copies and compacts one range after the other, and a range is a 32nd of the replica. So an eighth of
+/// the replica is counted twice, within these limits.
+const INSTALL_DIVISOR: u64 = 8;
+const MIN_INSTALL_BYTES: u64 = 16 << 20;
+const MAX_INSTALL_BYTES: u64 = 128 << 20;
 
 /// Returns the space that a node needs to receive a replica.
 fn needed_bytes(node: &PlacementNode, shard: &PlacementShard) -> u64 {
     let log_bytes = node
         .capacity_bytes
         .map_or(LOG_BYTES, |capacity| LOG_BYTES.min(capacity / 10));
-    shard
-        .replica_bytes()
-        .saturating_add(shard.replica_bytes().min(INSTALL_BYTES) + log_bytes)
+    let replica_bytes = shard.replica_bytes();
+    let install_bytes = (replica_bytes / INSTALL_DIVISOR)
+        .clamp(MIN_INSTALL_BYTES, MAX_INSTALL_BYTES)
+        .min(replica_bytes);
+    replica_bytes.saturating_add(install_bytes + log_bytes)
 }
 
 /// Returns `bytes` as a percentage of the node's capacity, rounded up. 0 if the capacity is unknown.

@@ -225,14 +225,16 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
         ..usage
     });
 
-    // Give the Raft groups three sizes. The *budget* (`usable_bytes`) is the space that entries and snapshots
+    // Give the Raft groups their limits. The *budget* (`usable_bytes`) is the space that entries and snapshots
     // may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
     // The *floor* is the part that deletions must leave free on an exhausted disk. Margin and floor exist for
-    // compactions, which need space for their new files before they can delete the old ones.
+    // compactions, which need space for their new files before they can delete the old ones. The margin shrinks with the
+    // budget, because a log can't skip an entry. A snapshot can wait, so it leaves the space for a whole compaction.
     let usable_bytes = usage.map(DiskUsage::usable_bytes);
     let margin_bytes = usage.map_or(0, DiskUsage::margin_bytes);
     let floor_bytes = usage.map_or(0, DiskUsage::floor_bytes);
     multiraft.set_disk_floor(floor_bytes);
+    multiraft.set_snapshot_disk_margin(usage.map_or(0, DiskUsage::compaction_bytes));
     multiraft.set_disk_budget(usable_bytes, margin_bytes);
 
     if let Some(activity) = multiraft.store_activity() {

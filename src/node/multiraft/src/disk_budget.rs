@@ -9,7 +9,8 @@
 //! Three parts of the budget are set aside:
 //!
 //! - The *margin* is for uncommitted entries, because their shard may need this node to commit them, and for deletions,
-//!   which free the disk. Other entries and snapshots are the *backlog*: they must leave the margin.
+//!   which free the disk. Other entries are the *backlog*: they must leave the margin. Snapshots have a margin of their
+//!   own, which doesn't shrink with the budget.
 //! - The *floor* matters on an [exhausted](DiskPressure::Exhausted) disk, where the node stores only entries that add no
 //!   data, such as deletions. Even these must leave the floor.
 //! - The *kept* space is for compactions. The entries of this node's own leaders must leave it. Those of other leaders
@@ -66,6 +67,8 @@ struct BudgetState {
     held_bytes: u64,
     /// The part of `left_bytes` that the backlog must leave.
     margin_bytes: u64,
+    /// The part of `left_bytes` that the chunks of snapshots must leave.
+    snapshot_margin_bytes: u64,
     /// The part of `left_bytes` that deletions must leave on an exhausted disk.
     floor_bytes: u64,
     /// The part of `left_bytes` that entries must leave for compactions.
@@ -231,6 +234,10 @@ impl DiskBudget {
         self.0.lock().floor_bytes = floor_bytes;
     }
 
+    pub fn set_snapshot_margin(&self, margin_bytes: u64) {
+        self.0.lock().snapshot_margin_bytes = margin_bytes;
+    }
+
     /// The number of installations of snapshots that have ended since the node started.
     pub fn installations(&self) -> u64 {
         self.0.lock().installations
@@ -268,23 +275,23 @@ impl DiskBudget {
     /// Returns by how much `size_bytes` exceeds the space that snapshots may use.
     pub fn excess_bytes(&self, size_bytes: u64) -> u64 {
         let state = self.0.lock();
-        let needed_bytes = size_bytes.saturating_add(state.margin_bytes);
+        let needed_bytes = size_bytes.saturating_add(state.snapshot_margin_bytes);
         match state.left_bytes {
             Some(left_bytes) => needed_bytes.saturating_sub(left_bytes),
             None => 0,
         }
     }
 
-    /// Takes the space for a chunk of a snapshot.
+    /// Takes the space for a chunk of a snapshot, or for a temporary copy of its staged rows.
     ///
     /// # Errors
     ///
     /// `Unavailable` if it doesn't fit.
     pub fn admit_chunk(&self, size_bytes: u64) -> Result<()> {
-        self.0
-            .lock()
-            .take(size_bytes, size_bytes)
-            .map_err(out_of_space)
+        let mut state = self.0.lock();
+        let needed_bytes = size_bytes.saturating_add(state.snapshot_margin_bytes);
+        state.check(needed_bytes, 0).map_err(out_of_space)?;
+        state.take(size_bytes, 0).map_err(out_of_space)
     }
 
     /// Holds the space for copying a range of a snapshot into the store.
@@ -497,12 +504,27 @@ mod tests {
     #[test]
     fn a_snapshot_that_needs_the_margin_exceeds_the_space() {
         let budget = DiskBudget::default();
-        budget.set(Some(100), 20);
+        budget.set(Some(100), 0);
+        budget.set_snapshot_margin(20);
         assert_eq!(
             [80, 90].map(|size_bytes| budget.excess_bytes(size_bytes)),
             [0, 10]
         );
         budget.admit_chunk(90).expect_err("only 80 bytes fit");
+    }
+
+    #[test]
+    fn a_snapshot_leaves_its_margin_however_often_the_disk_is_measured() {
+        let budget = DiskBudget::default();
+        budget.set_snapshot_margin(20);
+        let mut free_bytes = 100;
+        for _ in 0..100 {
+            budget.set(Some(free_bytes), free_bytes / 2);
+            if budget.admit_chunk(1).is_ok() {
+                free_bytes -= 1;
+            }
+        }
+        assert_eq!(free_bytes, 20);
     }
 
     #[test]

@@ -14,9 +14,14 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MultiRaft {
     /// Sets the disk space that entries and snapshots may use from now on. `None` removes the limit.
-    /// Snapshots and committed entries must leave `margin_bytes` of it.
+    /// Committed entries must leave `margin_bytes` of it.
     pub fn set_disk_budget(&self, available_bytes: Option<u64>, margin_bytes: u64) {
         self.env.disk_budget.set(available_bytes, margin_bytes);
+    }
+
+    /// Sets the part of the disk budget that snapshots must leave while they are received.
+    pub fn set_snapshot_disk_margin(&self, margin_bytes: u64) {
+        self.env.disk_budget.set_snapshot_margin(margin_bytes);
     }
 
     /// Sets the part of the disk budget that deletions must leave on an [exhausted](DiskPressure::Exhausted) disk.

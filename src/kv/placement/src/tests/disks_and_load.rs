@@ -17,16 +17,22 @@ fn full_nodes_receive_no_replicas() {
     // A large replica doesn't need its space twice.
     let large = cluster("1, 2, 3, 4 disk=0/10000", &["1* 2 3 mib=8000"]);
     assert_eq!(check_space(&large.nodes[3], &large.shards[0]), Ok(()));
-    // A small one needs twice its size, and 64 MiB for its log.
-    check("1, 2, 3 lost, 4 disk=636/1000", &shard, &[&moves_to(4)]);
-    check("1, 2, 3 lost, 4 disk=637/1000", &shard, &[]);
+    // Nor does one that takes up most of a small disk.
+    let small_disk = cluster("1, 2, 3, 4 disk=0/150", &shard);
+    assert_eq!(
+        check_space(&small_disk.nodes[3], &small_disk.shards[0]),
+        Ok(())
+    );
+    // It needs 16 MiB more for its installation, and 64 MiB for its log.
+    check("1, 2, 3 lost, 4 disk=720/1000", &shard, &[&moves_to(4)]);
+    check("1, 2, 3 lost, 4 disk=721/1000", &shard, &[]);
     check(
-        "1, 2, 3 lost, 4 disk=637/1000, 5 disk=700/9000",
+        "1, 2, 3 lost, 4 disk=721/1000, 5 disk=800/9000",
         &shard,
         &[&moves_to(5)],
     );
     check(
-        "1, 2, 3 lost, 4 disk=636/1000",
+        "1, 2, 3 lost, 4 disk=720/1000",
         &["1* 2 3 mib=1 old=100"],
         &[],
     );
@@ -37,13 +43,13 @@ fn full_nodes_receive_no_replicas() {
         &[&moves_to(4)],
     );
 
-    let view = cluster("1, 2, 3, 4 disk=637/1000", &shard);
+    let view = cluster("1, 2, 3, 4 disk=721/1000", &shard);
     assert_eq!(check_space(&view.nodes[0], &view.shards[0]), Ok(()));
     let error = check_space(&view.nodes[3], &view.shards[0]).expect_err("full");
     assert!(
         error
             .message
-            .contains("uses 637 MiB, and the replica needs 264 MiB"),
+            .contains("uses 721 MiB, and the replica needs 180 MiB"),
         "{error}"
     );
     check_decommission(&view, &PlacementPolicy::default(), NodeId(3)).expect_err("node 4 is full");

@@ -13,7 +13,9 @@
 //!
 //! History is normally discarded only while the disk is *full*, and refuses writes. But the user may still be deleting
 //! data when the disk accepts writes again. So a discard on a full disk begins a *follow-up* of ten minutes, in which
-//! history is also discarded while the space is merely *low*.
+//! history is also discarded while the space is merely *low*. With enough space, the follow-up only continues the sweep.
+//! Otherwise, the deleted rows would still count towards the size of their shard, and could keep a node that has lost its
+//! replica from receiving a new one.
 
 use std::sync::{Arc, Weak};
 
@@ -74,7 +76,7 @@ pub async fn answer(member: Arc<Member>, request: DiscardRequest) -> Result<u64>
     Ok(replica.group().replica().applied().index())
 }
 
-/// Runs rounds whenever the disk is low on space or full, until the member is dropped.
+/// Runs rounds whenever the disk is low on space or full, and during a follow-up, until the member is dropped.
 pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     let mut reclaimer = DiskReclaimer {
         compactor,
@@ -87,7 +89,7 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     };
     loop {
         let is_closed = disk
-            .wait_for(|disk| disk.level != DiskLevel::Normal)
+            .wait_for(|disk| disk.level != DiskLevel::Normal || reclaimer.is_following_up())
             .await
             .is_err();
         if is_closed {
@@ -105,7 +107,7 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
         // that has failed, because its discard may be waiting behind a paused entry.
         member.disk.own.send_modify(LocalDisk::reset_baseline);
         sleep(PAUSE).await;
-        if member.disk.own().level != DiskLevel::Full {
+        if !reclaimer.may_sweep(&member.disk) {
             reclaimer.sweep = None;
         }
     }
@@ -152,10 +154,9 @@ struct DiskReclaimer {
 impl DiskReclaimer {
     /// Frees space once; see the steps at the top of this file.
     async fn round(&mut self, member: &Member) -> Result<()> {
-        shrink_log(member).await?;
-        let Some(usage) = self.usage_if_short(&member.disk) else {
-            return Ok(());
-        };
+        if member.disk.own().level != DiskLevel::Normal {
+            shrink_log(member).await?;
+        }
 
         let mut groups = member.multiraft().groups();
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
@@ -163,6 +164,9 @@ impl DiskReclaimer {
             .iter()
             .map(|group| group.state().stored_range().clone())
             .collect();
+        let Some(usage) = self.usage_if_short(&member.disk) else {
+            return self.continue_sweep(member, &ranges).await;
+        };
 
         // Expired versions need no grace. If they are the same as last time, a read or a snapshot is keeping them.
         let expired = self.find_expired(&groups).await?;
@@ -226,6 +230,10 @@ impl DiskReclaimer {
 
     fn is_following_up(&self) -> bool {
         Instant::now() < self.follow_up_until
+    }
+
+    fn may_sweep(&self, disk: &DiskSpace) -> bool {
+        disk.own().level == DiskLevel::Full || self.is_following_up()
     }
 
     /// Returns the versions that `groups` still store, although their safe points have passed them.
@@ -328,7 +336,7 @@ impl DiskReclaimer {
 
     /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
     async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
-        if member.disk.own().level != DiskLevel::Full {
+        if !self.may_sweep(&member.disk) {
             return Ok(());
         }
         let replicas = ReplicaSet {

@@ -70,14 +70,19 @@ pub(crate) fn next_after<'s>(
 }
 
 /// Returns a view of the staged range that [`next_after`] selects, or `None` unless that range contains `position`.
+/// The engine may copy the range for this, so `take_space` must first accept its size.
 pub(crate) fn view_at<'e>(
     engine: &'e dyn Engine,
     group: ShardId,
     position: &RowPosition,
+    take_space: impl FnOnce(u64) -> Result<()>,
 ) -> Result<Option<Box<dyn View + 'e>>> {
     let staged = of_group(engine, group)?;
     match next_after(&staged, position) {
-        Some(range) if range.start <= *position => engine.view_staged(&staged[range]).map(Some),
+        Some(range) if range.start <= *position => {
+            take_space(range.size_bytes)?;
+            engine.view_staged(&staged[range]).map(Some)
+        }
         _ => Ok(None),
     }
 }

@@ -174,7 +174,8 @@ impl SnapshotCall {
     /// records the range as kept. In all other cases, returns the hashes of the base's blocks.
     pub(super) fn compare(self, range: &SnapshotRange) -> Result<CompareReply> {
         let engine = &**self.group.engine();
-        let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
+        let take_space = |size_bytes| self.group.env.disk_budget.admit_chunk(size_bytes);
+        let staged = staged_ranges::view_at(engine, self.group.id(), &range.start, take_space)?;
 
         // If the replica was equal to this very range of an earlier snapshot, its rows needn't be read again.
         if staged.is_none() {

@@ -84,13 +84,13 @@ impl SnapshotCall {
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         let mut receiver = RangeReceiver::begin(&**self.group.engine(), &self.snapshot.state)?;
         let mut reused = match reused {
-            Some(blocks) => Some(self.open_base(blocks)?),
+            Some(blocks) => Some(self.open_base(blocks, missing_bytes)?),
             None => None,
         };
 
         // The received rows and the reused ones are both sorted, and must be staged in one order.
         while let Some(chunk) = chunks.recv().await {
-            self.take_space(chunk.encoded_len(), missing_bytes)?;
+            self.take_space(chunk.encoded_len() as u64, missing_bytes)?;
             for row in chunk.rows {
                 self.stage_reused(
                     &mut receiver,
@@ -139,7 +139,7 @@ impl SnapshotCall {
             StageUntil::EndOfRange => None,
         };
         while let Some(row) = reused.next_before(received)? {
-            self.take_space(row.encoded_len(), missing_bytes)?;
+            self.take_space(row.encoded_len() as u64, missing_bytes)?;
             receiver.rows(&[row])?;
         }
         Ok(())
@@ -156,9 +156,10 @@ impl SnapshotCall {
     }
 
     /// Opens the rows that the sender omits: from a staged range if there is one at their start, or else from the replica.
-    fn open_base(&self, blocks: ReusedBlocks) -> Result<ReusedRows<'_>> {
+    fn open_base(&self, blocks: ReusedBlocks, missing_bytes: u64) -> Result<ReusedRows<'_>> {
         let engine = &**self.group.engine();
-        let staged = staged_ranges::view_at(engine, self.group.id(), &blocks.start)?;
+        let take_space = |size_bytes| self.take_space(size_bytes, missing_bytes);
+        let staged = staged_ranges::view_at(engine, self.group.id(), &blocks.start, take_space)?;
         let base = staged.unwrap_or_else(|| engine.view());
         let spans = SnapshotSpans::new(&*base, &self.snapshot.state)?;
         reached("snapshot_base_opened");
@@ -167,8 +168,8 @@ impl SnapshotCall {
 
     /// Takes disk space for rows, or refuses the snapshot. `missing_bytes` is the space that is missing if all remaining
     /// ranges must be staged. This estimate is often too high, so it is used only after the space has really run out.
-    fn take_space(&self, size_bytes: usize, missing_bytes: u64) -> Result<()> {
-        let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes as u64) else {
+    fn take_space(&self, size_bytes: u64, missing_bytes: u64) -> Result<()> {
+        let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes) else {
             return Ok(());
         };
         self.group
