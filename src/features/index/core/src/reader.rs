@@ -60,6 +60,8 @@ pub struct IndexReader {
     item_count: usize,
     /// Set once the page is full: where the next page starts, as in [`PageToken::bound`].
     resume_at: Option<Bytes>,
+    /// Whether the reader continues after a full page, until it sees that another result may follow.
+    is_looking_ahead: bool,
 }
 
 /// Aggregates the group that is being read. The group is complete when a row of another group follows, or
@@ -87,9 +89,21 @@ impl IndexReader {
             items: Vec::new(),
             item_count: 0,
             resume_at: None,
+            is_looking_ahead: false,
         };
         let next = reader.next_scan();
         (reader, next)
+    }
+
+    /// Lets the reader continue after the page is full, up to the next result, so that [`is_last_page`](Self::is_last_page)
+    /// also recognises a last page that is exactly full.
+    pub fn look_ahead(&mut self) {
+        self.is_looking_ahead = true;
+    }
+
+    /// Returns whether no results follow this page, even if it has a [token](Self::page_token).
+    pub fn is_last_page(&self) -> bool {
+        self.plan.ranges.is_empty() && !self.is_done()
     }
 
     /// Returns the plan for the rows that have not been read yet.
@@ -130,7 +144,7 @@ impl IndexReader {
     /// Returns the scan to start next. If a scan has failed, call this to continue with the rows that have
     /// not been read yet.
     pub fn next_scan(&self) -> ScanAction {
-        if self.is_full() {
+        if self.is_done() {
             return ScanAction::Done;
         }
         match self.plan.ranges.front() {
@@ -147,7 +161,7 @@ impl IndexReader {
     /// row lies outside the scan's range, or does not follow the previous row, or if an unsuitable value leaves
     /// the filter in doubt. The reader must not be used any more after an error.
     pub fn push(&mut self, key: &Bytes, value: &[u8]) -> Result<ScanAction> {
-        if self.is_full() {
+        if self.is_done() {
             return Ok(ScanAction::Done);
         }
         let current_range = self.plan.ranges.front();
@@ -159,7 +173,11 @@ impl IndexReader {
             )));
         }
         let row = layout::read_key(&self.plan.definition, &self.plan.header, key)?;
-        let next = self.push_row(key, &row, value)?;
+        let next = match self.push_row(key, &row, value) {
+            // The row belongs to the next page, which reports the error.
+            Err(_) if self.resume_at.is_some() => self.end_look_ahead(),
+            next => next?,
+        };
         if next == ScanAction::Continue {
             self.skip_key(key);
         }
@@ -222,7 +240,7 @@ impl IndexReader {
 
     /// Informs the reader that the current scan has no more rows.
     pub fn end_of_range(&mut self) -> ScanAction {
-        if self.is_full() {
+        if self.is_done() {
             return ScanAction::Done;
         }
         self.plan.ranges.pop_front();
@@ -236,7 +254,8 @@ impl IndexReader {
     /// continues after the last row. If the current group is incomplete, the next page reads it again from
     /// the start.
     pub fn stop(&mut self) {
-        if self.is_full() {
+        if self.resume_at.is_some() {
+            self.end_look_ahead();
             return;
         }
         let Some(range) = self.plan.ranges.front() else {
@@ -252,6 +271,7 @@ impl IndexReader {
             (None, Direction::Reverse) => range.end.clone().unwrap_or_default(),
         };
         self.resume_at = Some(bound);
+        self.end_look_ahead();
     }
 
     /// Returns false while the page is still reading its first group. In this case, don't end the page with
@@ -280,8 +300,13 @@ impl IndexReader {
         Some(token.encode(&self.plan.definition, self.plan.digest))
     }
 
-    fn is_full(&self) -> bool {
-        self.resume_at.is_some()
+    fn is_done(&self) -> bool {
+        self.resume_at.is_some() && !self.is_looking_ahead
+    }
+
+    fn end_look_ahead(&mut self) -> ScanAction {
+        self.is_looking_ahead = false;
+        ScanAction::Done
     }
 
     /// Adds an entry to the results if it meets the filter.
@@ -326,7 +351,7 @@ impl IndexReader {
             self.plan.limit = self.item_count + 1;
         }
         self.add(ResultItem::Entry(item), bound);
-        Ok(if self.is_full() {
+        Ok(if self.is_done() {
             ScanAction::Done
         } else {
             ScanAction::Continue
@@ -351,7 +376,7 @@ impl IndexReader {
             && group.prefix != prefix
         {
             self.close_group();
-            if self.is_full() {
+            if self.is_done() {
                 return Ok(ScanAction::Done);
             }
         }
@@ -370,6 +395,10 @@ impl IndexReader {
             .get_or_insert_with(|| GroupAccumulator::new(prefix, row, group_field_count));
         if is_match && !is_left_out {
             group.add(totals, row.fields.get(measure_column))?;
+        }
+        if self.resume_at.is_some() && group.count > u64::from(wants_duplicates) {
+            // This group will be a result of the next page.
+            return Ok(self.end_look_ahead());
         }
 
         // Skip the other entries with these fields if they can't change the result. Either they are left out too, or
@@ -447,6 +476,10 @@ impl IndexReader {
 
     /// Adds a result. If the page is full, the next page starts at `resume_at`.
     fn add(&mut self, item: ResultItem, resume_at: Bytes) {
+        if self.resume_at.is_some() {
+            self.end_look_ahead();
+            return;
+        }
         self.items.push(item);
         self.item_count += 1;
         // If nothing is left to read, this is the last page. It doesn't count as full, because a full page

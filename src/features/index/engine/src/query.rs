@@ -95,7 +95,7 @@ impl VersionReader<'_> {
         }
         let has_gaps = checkpoint.dead_letters > 0 && !request.allow_incomplete;
         let checked_plan = has_gaps.then(|| plan.clone());
-        let page = match SearchReader::start(&plan) {
+        let (mut page, is_last) = match SearchReader::start(&plan) {
             Some(reader) => {
                 let id = SearchId {
                     version: self.id,
@@ -111,12 +111,21 @@ impl VersionReader<'_> {
                     watermark,
                     deadline: self.deadline,
                 };
-                Box::pin(driver.page()).await?
+                (Box::pin(driver.page()).await?, false)
             }
             None => self.page(plan, read_ts, watermark).await?,
         };
+        let token = (!page.page_token.is_empty()).then_some(&page.page_token[..]);
+        let mut drops_token = is_last && token.is_some();
         if let Some(plan) = checked_plan {
-            self.check_gaps(&plan, &page, read_ts).await?;
+            // A row that can't be indexed may be a further result. The next page then reports it.
+            drops_token = drops_token && self.check_gaps(&plan, None, read_ts).await.is_ok();
+            if !drops_token {
+                self.check_gaps(&plan, token, read_ts).await?;
+            }
+        }
+        if drops_token {
+            page.page_token = Bytes::new();
         }
         Ok(v1::IndexPage {
             watermark: watermark.0,
@@ -135,10 +144,9 @@ impl VersionReader<'_> {
     async fn check_gaps(
         &self,
         plan: &QueryPlan,
-        page: &v1::IndexPage,
+        next_token: Option<&[u8]>,
         read_ts: Timestamp,
     ) -> Result<()> {
-        let next_token = (!page.page_token.is_empty()).then_some(&page.page_token[..]);
         let mut reader = GapReader::start(plan, next_token)?;
         while let Some((range, max_rows)) = reader.next_scan() {
             let at = ReadAt::Snapshot(read_ts);
@@ -312,16 +320,17 @@ impl VersionReader<'_> {
         Ok(dump)
     }
 
-    /// Returns a page of a query without a search.
+    /// Returns a page of a query without a search, and whether the index has no results after it.
     async fn page(
         &self,
         plan: QueryPlan,
         read_ts: Timestamp,
         watermark: Timestamp,
-    ) -> Result<v1::IndexPage> {
+    ) -> Result<(v1::IndexPage, bool)> {
         let direction = plan.direction();
         let mut results = PageResults::new();
         let (mut reader, mut next) = IndexReader::start(plan);
+        reader.look_ahead();
         let mut batch_rows = INITIAL_ROWS;
         while let ScanAction::SeekTo(range) = next {
             let at = ReadAt::Snapshot(read_ts);
@@ -363,7 +372,8 @@ impl VersionReader<'_> {
             // Let other tasks run.
             tokio::task::yield_now().await;
         }
-        Ok(results.into_page(reader.page_token(read_ts, watermark)))
+        let page = results.into_page(reader.page_token(read_ts, watermark));
+        Ok((page, reader.is_last_page()))
     }
 }
 
