@@ -168,6 +168,12 @@ impl fmt::Display for Field {
     }
 }
 
+/// Returns the text before the last word, if that is `keyword` in upper or lower case.
+fn strip_keyword<'t>(text: &'t str, keyword: &str) -> Option<&'t str> {
+    let (before, last) = text.rsplit_once(char::is_whitespace)?;
+    last.eq_ignore_ascii_case(keyword).then_some(before)
+}
+
 impl FromStr for Field {
     type Err = Error;
 
@@ -183,15 +189,15 @@ impl FromStr for Field {
         }
 
         let mut order = SortOrder::Asc;
-        if let Some(before) = rest.strip_suffix(" asc") {
+        if let Some(before) = strip_keyword(rest, "asc") {
             rest = before.trim_end();
-        } else if let Some(before) = rest.strip_suffix(" desc") {
+        } else if let Some(before) = strip_keyword(rest, "desc") {
             order = SortOrder::Desc;
             rest = before.trim_end();
         }
 
         let mut ignores_case = false;
-        if let Some(before) = rest.strip_suffix(" nocase") {
+        if let Some(before) = strip_keyword(rest, "nocase") {
             ignores_case = true;
             rest = before.trim_end();
         }
@@ -199,10 +205,10 @@ impl FromStr for Field {
         // A colon can also be part of the source, as in `key-part:1`.
         let mut datum_type = None;
         if let Some((before, after)) = rest.rsplit_once(':')
-            && let Some(known) = DatumType::from_name(after)
+            && let Some(known) = DatumType::from_name(&after.trim().to_ascii_lowercase())
         {
             datum_type = Some(known);
-            rest = before;
+            rest = before.trim_end();
         }
 
         let source: FieldSource = rest.parse()?;

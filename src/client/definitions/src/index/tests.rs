@@ -165,3 +165,18 @@ fn the_case_folding_of_stored_keys_is_unchanged() {
         "unicase was updated: if its tables have changed, indexes with nocase must be rebuilt automatically"
     );
 }
+
+#[test]
+fn the_keywords_of_a_field_can_have_any_case_and_spacing() {
+    let parse = |text: &str| text.parse::<super::Field>().expect(text);
+    for (typed, clean) in [
+        ("$.age DESC", "$.age desc"),
+        ("$.age\u{a0}Asc", "$.age"),
+        (
+            "$.name : String\tNOCASE  Desc\r",
+            "$.name:string nocase desc",
+        ),
+    ] {
+        assert_eq!(parse(typed), parse(clean));
+    }
+}

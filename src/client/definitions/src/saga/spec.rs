@@ -3,6 +3,10 @@
 //! A [`SagaSpec`] holds a definition as it was written. Its [`check`](SagaSpec::check) validates it and
 //! returns the [`Definition`](super::Definition) that the saga engine uses.
 
+use std::fmt;
+
+use serde::de::value::{MapAccessDeserializer, StringDeserializer};
+use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Entry point for defining a saga in Rust.
@@ -83,15 +87,58 @@ pub enum StageSpec {
 }
 
 impl<'de> Deserialize<'de> for StageSpec {
-    /// Parses several parallel steps if the field `parallel` is present, and a single step otherwise. Errors
-    /// name the invalid field. The code that Serde derives for untagged enums does not do this.
+    /// Parses several parallel steps if the first field is `parallel`, and a single step otherwise. Errors have the
+    /// position of the invalid field. The code that Serde derives for untagged enums loses it.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = serde_json::Value::deserialize(deserializer)?;
-        let entry = match value.get("parallel") {
-            Some(_) => serde_json::from_value(value).map(Self::Parallel),
-            None => serde_json::from_value(value).map(Self::Step),
+        deserializer.deserialize_map(StageVisitor)
+    }
+}
+
+struct StageVisitor;
+
+impl<'de> Visitor<'de> for StageVisitor {
+    type Value = StageSpec;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the fields of a step, or the field `parallel`")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut rest: A) -> Result<StageSpec, A::Error> {
+        let Some(name) = rest.next_key::<String>()? else {
+            return Err(A::Error::missing_field("name"));
         };
-        entry.map_err(serde::de::Error::custom)
+        let is_parallel = name == "parallel";
+        let first_name = Some(name);
+        let fields = MapAccessDeserializer::new(StageFields { first_name, rest });
+        if is_parallel {
+            Deserialize::deserialize(fields).map(StageSpec::Parallel)
+        } else {
+            Deserialize::deserialize(fields).map(StageSpec::Step)
+        }
+    }
+}
+
+/// The fields of a stage, after the name of the first one has been read.
+struct StageFields<A> {
+    first_name: Option<String>,
+    rest: A,
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for StageFields<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, A::Error> {
+        match self.first_name.take() {
+            Some(name) => seed.deserialize(StringDeserializer::new(name)).map(Some),
+            None => self.rest.next_key_seed(seed),
+        }
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.rest.next_value_seed(seed)
     }
 }
 

@@ -203,15 +203,15 @@ fn invalid_json() {
     insta::assert_snapshot!(shown.join("\n"), @r##"
     ok
     ok
-    invalid saga definition: unknown field `colour`, expected one of `name`, `activity`, `txn`, `sleep_ms`, `signal`, `child`, `compensation`, `pivot`, `check`, `queue`, `retry`, `timeouts`, `timeout_ms` at line 1 column 85; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `tries`, expected one of `initial_ms`, `factor_percent`, `max_ms`, `max_attempts`, `final_kinds` at line 1 column 95; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `beat`, expected one of `start_to_close_ms`, `schedule_to_close_ms`, `heartbeat_ms` at line 1 column 97; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `sleep_ms`, expected one of `activity`, `txn`, `queue`, `retry`, `timeouts` at line 1 column 105; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `colour`, expected `saga` or `version` at line 1 column 92; docs/guides/sagas.md describes the fields
-    invalid saga definition: invalid value: integer `-1`, expected u64 at line 1 column 71; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `name`, expected `parallel` at line 1 column 101; docs/guides/sagas.md describes the fields
-    invalid saga definition: unknown field `parallel`, expected one of `name`, `activity`, `txn`, `sleep_ms`, `signal`, `child`, `compensation`, `pivot`, `check`, `queue`, `retry`, `timeouts`, `timeout_ms` at line 1 column 74; docs/guides/sagas.md describes the fields
-    invalid saga definition: missing field `name` at line 1 column 59; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `colour`, expected one of `name`, `activity`, `txn`, `sleep_ms`, `signal`, `child`, `compensation`, `pivot`, `check`, `queue`, `retry`, `timeouts`, `timeout_ms` at line 1 column 80; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `tries`, expected one of `initial_ms`, `factor_percent`, `max_ms`, `max_attempts`, `final_kinds` at line 1 column 89; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `beat`, expected one of `start_to_close_ms`, `schedule_to_close_ms`, `heartbeat_ms` at line 1 column 91; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `sleep_ms`, expected one of `activity`, `txn`, `queue`, `retry`, `timeouts` at line 1 column 99; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `colour`, expected `saga` or `version` at line 1 column 86; docs/guides/sagas.md describes the fields
+    invalid saga definition: invalid value: integer `-1`, expected u64 at line 1 column 69; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `name`, expected `parallel` at line 1 column 94; docs/guides/sagas.md describes the fields
+    invalid saga definition: unknown field `parallel`, expected one of `name`, `activity`, `txn`, `sleep_ms`, `signal`, `child`, `compensation`, `pivot`, `check`, `queue`, `retry`, `timeouts`, `timeout_ms` at line 1 column 66; docs/guides/sagas.md describes the fields
+    invalid saga definition: missing field `name` at line 1 column 58; docs/guides/sagas.md describes the fields
     invalid saga definition: EOF while parsing a value at line 1 column 0; docs/guides/sagas.md describes the fields
     invalid saga definition: invalid length 0, expected struct SagaSpec with 7 elements at line 1 column 2; docs/guides/sagas.md describes the fields
     invalid saga definition: missing field `steps` at line 1 column 27; docs/guides/sagas.md describes the fields
