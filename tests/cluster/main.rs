@@ -27,6 +27,7 @@ mod raw;
 mod requests;
 mod restart;
 mod sagas;
+mod saved_input;
 mod security;
 mod shards;
 mod sink_targets;

@@ -1,35 +1,53 @@
 //! The parsers for the files of `kvorum import`, and for the scripts of `kvorum txn`.
 
 use std::io::Cursor;
-use std::iter::from_fn;
 
-use kvorum_input_formats::{array, csv, input, json, words};
+use kvorum_input_formats::lines::{LineReader, ReadError, ReadResult};
+use kvorum_input_formats::{array, csv, header, json, text, words};
 
-const IN_MEMORY: &str = "the input is in memory";
-
-/// The first byte selects CSV, a JSON array, a line of NDJSON, or a line of a script.
+/// The first byte selects CSV, a JSON array, a line of NDJSON, or a script.
 pub fn imports(data: &[u8]) -> bool {
     let Some((kind, data)) = data.split_first() else {
         return false;
     };
-    let mut input = input::LineReader::new(Box::new(Cursor::new(data.to_vec()))).expect(IN_MEMORY);
+    let file = || Box::new(Cursor::new(data.to_vec()));
+    // Reading fails if the data looks compressed, but isn't.
+    let Ok(mut input) = LineReader::new(file()) else {
+        return false;
+    };
     match kind % 4 {
         0 => {
-            from_fn(|| csv::read_row(&mut input, b',').expect(IN_MEMORY))
-                .flatten()
-                .count()
-                > 0
+            let dialects = [b',', b';'].map(|delimiter| csv::Dialect {
+                delimiter,
+                has_quoting: kind & 4 == 0,
+                keeps_spaces: kind & 8 != 0,
+            });
+            let header = header::declared_delimiter(&mut input)
+                .and_then(|_| header::find(&mut input, Some("id"), &dialects));
+            let mut reader =
+                csv::CsvReader::new(header.map_or(dialects[0], |header| header.dialect));
+            !records(|| reader.next(&mut input)).is_empty()
         }
-        1 if input.peek().expect(IN_MEMORY) == Some(b'[') => {
-            let mut scanner = array::ArrayScanner::default();
-            let elements = from_fn(|| scanner.next(&mut input).expect(IN_MEMORY));
-            elements
-                .filter(|element| element.text.as_deref().is_ok_and(object))
-                .count()
-                > 0
+        1 if matches!(input.skip_whitespace(), Ok(Some(b'['))) => {
+            let mut reader = array::ArrayReader::default();
+            let elements = records(|| reader.next(&mut input));
+            elements.iter().filter(|(_, text)| object(text)).count() > 0
         }
         1 | 2 => object(data),
-        _ => words::split(data).is_ok(),
+        _ => text::read(file(), 1 << 20)
+            .is_ok_and(|script| script.lines().all(|line| words::split(line).is_ok())),
+    }
+}
+
+/// Reads up to the end of a file, and skips invalid lines.
+fn records<T>(mut next: impl FnMut() -> ReadResult<Option<T>>) -> Vec<T> {
+    let mut records = Vec::new();
+    loop {
+        match next() {
+            Ok(Some(record)) => records.push(record),
+            Err(ReadError::Line(_)) => {}
+            Ok(None) | Err(ReadError::File(_)) => return records,
+        }
     }
 }
 

@@ -98,12 +98,14 @@ impl TlsFiles {
         let mut identity = None;
         if let Some((certificate_path, key_path)) = &self.identity {
             let chain = certificates(certificate_path, &contents.certificate)?;
-            let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|_| {
-                unusable(
-                    key_path,
-                    "it contains no unencrypted private key in PEM format",
-                )
-            })?;
+            let key = PrivateKeyDer::from_pem_slice(pem_text(&contents.key).as_bytes()).map_err(
+                |_| {
+                    unusable(
+                        key_path,
+                        "it contains no unencrypted private key in PEM format",
+                    )
+                },
+            )?;
             let path = certificate_path.clone();
             identity = Some(TlsIdentity { path, chain, key });
         }
@@ -124,8 +126,21 @@ pub(crate) struct FileContents {
     key: Vec<u8>,
 }
 
+/// Decodes a PEM file, and moves each boundary such as `-----BEGIN CERTIFICATE-----` to the start of a line. The parser
+/// would skip a section that is indented, or that follows the byte order mark or the last line of a joined file.
+pub(crate) fn pem_text(content: &[u8]) -> String {
+    let (text, ..) = encoding_rs::UTF_8.decode(content);
+    let text = text.replace("----------BEGIN", "-----\n-----BEGIN");
+    let lines = text.split(['\r', '\n', '\u{feff}']).map(str::trim);
+    lines
+        .filter(|line| !line.is_empty())
+        .flat_map(|line| [line, "\n"])
+        .collect()
+}
+
 pub(crate) fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_slice_iter(content).collect::<Result<Vec<_>, _>>() {
+    let text = pem_text(content);
+    match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if chain.is_empty() => {
             Err(unusable(path, "it contains no certificate in PEM format"))
         }
@@ -215,5 +230,31 @@ impl<T> Reloadable<T> {
         let built = Arc::new((self.build)(self.files.parse(&contents)?)?);
         *self.current.lock() = (contents, built);
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_certificate_of_a_saved_or_joined_file_is_skipped() {
+        let one = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
+        let two = one.repeat(2);
+        let utf_16 = format!("\u{feff}{two}");
+        for content in [
+            format!("\u{feff}{one}").repeat(2).into_bytes(),
+            one.trim_end().repeat(2).into_bytes(),
+            two.replace('\n', " \r\n  ").into_bytes(),
+            two.replace('\n', "\r").into_bytes(),
+            utf_16.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ] {
+            assert_eq!(
+                certificates(Path::new("ca.crt"), &content).expect("valid"),
+                vec![CertificateDer::from(vec![1, 2, 3]); 2],
+                "{}",
+                content.escape_ascii()
+            );
+        }
     }
 }

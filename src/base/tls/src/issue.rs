@@ -14,6 +14,7 @@ use rcgen::{
 };
 use rustls::pki_types::ServerName;
 
+use crate::files::pem_text;
 use crate::signing::AuthorityKey;
 use kvorum_types::{Error, Result};
 
@@ -106,7 +107,8 @@ impl Authority {
     pub fn open(directory: &Path) -> Result<Self> {
         let read = |name: &str| {
             let path = directory.join(name);
-            fs::read_to_string(&path).map_err(|error| {
+            let text = fs::read(&path).map(|content| pem_text(&content));
+            text.map_err(|error| {
                 Error::invalid(format!(
                     "can't read {}: {error}; create it with `kvorum cert create-ca`",
                     path.display()

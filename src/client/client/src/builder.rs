@@ -65,10 +65,17 @@ impl ClientBuilder {
     }
 
     /// Like [`from_env`](Self::from_env), but calls `value_of` with the name of each variable to get its
-    /// value. An empty value counts as not set.
+    /// value. An empty value counts as not set. White space around a value is ignored, except for the spaces of a password.
     #[doc(hidden)]
     pub fn from_variables(value_of: impl Fn(&str) -> Result<Option<String>>) -> Result<Self> {
-        let set = |name| Ok::<_, Error>(value_of(name)?.filter(|value| !value.trim().is_empty()));
+        let set = |name: &str| {
+            let value = value_of(name)?.unwrap_or_default();
+            let value = match name {
+                "KVORUM_PASSWORD" => value.trim_end_matches(['\r', '\n']),
+                _ => value.trim(),
+            };
+            Ok::<_, Error>((!value.trim().is_empty()).then(|| value.to_owned()))
+        };
         let mut builder = Self::default();
         builder = builder
             .endpoints([set("KVORUM_ENDPOINTS")?.unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned())]);
@@ -82,7 +89,7 @@ impl ClientBuilder {
         }
 
         if let Some(cluster) = set("KVORUM_CLUSTER_ID")? {
-            builder.cluster = Some(cluster.trim().parse().map_err(|error: Error| {
+            builder.cluster = Some(cluster.parse().map_err(|error: Error| {
                 Error::invalid(format!(
                     "KVORUM_CLUSTER_ID is {cluster:?}: {}",
                     error.message
@@ -232,7 +239,8 @@ impl ClientBuilder {
     }
 
     /// Returns all endpoints as `host:port`.
-    fn addresses(&self) -> Result<Vec<Arc<str>>> {
+    #[doc(hidden)]
+    pub fn addresses(&self) -> Result<Vec<Arc<str>>> {
         let mut addresses = Vec::new();
         for mut endpoint in self.endpoints.iter().flat_map(|list| list.split(',')) {
             if endpoint.trim().is_empty() {
@@ -310,7 +318,9 @@ fn address(endpoint: &str) -> Result<Arc<str>> {
         .unwrap_or(text)
         .trim_end_matches('/');
     match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => {
+        Some((host, port))
+            if !host.is_empty() && !host.contains(|c: char| c == '/' || c.is_whitespace()) =>
+        {
             match port.parse::<u16>() {
                 Ok(0) | Err(_) => invalid("has no port between 1 and 65535"),
                 Ok(_) => Ok(text.into()),
@@ -386,6 +396,17 @@ mod tests {
             named.cluster.map(|cluster| cluster.to_string()).as_deref(),
             Some(id)
         );
+        let padded = from(&[
+            ("KVORUM_ZONE", "a\r"),
+            ("KVORUM_USER", " ada\r"),
+            ("KVORUM_PASSWORD", "open sesame \r\n"),
+        ]);
+        let padded = padded.expect("well formed");
+        assert_eq!(padded.zone, "a");
+        assert!(matches!(
+            padded.credentials,
+            Some(Credentials::Password { user, password }) if user == "ada" && password == "open sesame "
+        ));
         for (name, value) in [("KVORUM_DEADLINE", "soon"), ("KVORUM_CLUSTER_ID", "mine")] {
             let error = from(&[(name, value)]).err().expect("malformed");
             assert!(

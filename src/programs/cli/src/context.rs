@@ -14,6 +14,7 @@ use kvorum_types::{ClusterId, Error, Result};
 
 use crate::logging::LogFormat;
 use crate::output::{OutputFormat, Text, print_line};
+use crate::settings::{secret_variable, variable};
 
 /// The flags that every command accepts.
 #[derive(clap::Args, Clone, derive_more::Debug)]
@@ -126,15 +127,31 @@ pub fn deadline(text: &str) -> std::result::Result<Duration, String> {
 }
 
 impl CliContext {
-    /// Validates the flags.
+    /// Validates the flags, and converts the endpoints to `host:port`.
     ///
     /// # Errors
-    /// `Invalid` if an endpoint is not `host:port`.
+    /// `Invalid` if the client library would reject an endpoint.
     pub fn validate(mut self) -> Result<Self> {
-        for endpoint in &mut self.endpoints {
-            *endpoint = endpoint.trim().to_owned();
-            check_address(endpoint, "--endpoints")?;
+        let source = "--endpoints or KVORUM_ENDPOINTS";
+        if let Some(with_user) = self
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.contains('@'))
+        {
+            check_address(with_user, source)?;
         }
+        let mut builder = Client::builder().endpoints(self.endpoints);
+        if let Some(ca) = &self.tls.tls_ca {
+            builder = builder.tls(TlsFiles::new(ca));
+        }
+        let invalid = |reason: &str| Error::invalid(format!("invalid {source}: {reason}"));
+        let addresses = builder
+            .addresses()
+            .map_err(|error| invalid(&error.message))?;
+        if addresses.is_empty() {
+            return Err(invalid("name at least one node as host:port"));
+        }
+        self.endpoints = addresses.iter().map(ToString::to_string).collect();
         Ok(self)
     }
 
@@ -221,14 +238,9 @@ impl CliContext {
     }
 }
 
-/// Returns an environment variable, unless it is empty.
-pub fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 /// Returns the password from the environment, or asks for it.
 pub fn password_of(user: &str) -> Result<String> {
-    if let Some(password) = variable("KVORUM_PASSWORD") {
+    if let Some(password) = secret_variable("KVORUM_PASSWORD") {
         return Ok(password);
     }
     let user = kvorum_types::escape_controls(user);
@@ -248,7 +260,9 @@ pub fn check_address(address: &str, flag: &str) -> Result<()> {
         )));
     }
     let well_formed = address.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+        !host.is_empty()
+            && !host.contains(|c: char| c == '/' || c.is_whitespace())
+            && port.parse::<u16>().is_ok()
     });
     if well_formed {
         return Ok(());

@@ -16,6 +16,8 @@ use kvorum_types::KeyPrefix;
 use kvorum_types::limits::MAX_VALUE_BYTES;
 use kvorum_types::{Error, KeyRange, Result, tuple};
 
+const MAX_SECRET_BYTES: usize = 64 * 1024;
+
 /// Parses a key, in hexadecimal if `hex` is set, and checks its length.
 pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
     let key = bound(argument, hex)?;
@@ -144,8 +146,20 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     })
 }
 
+/// Reads a text file, or standard input for `-`. The lines of the result end with `\n`.
+pub fn read_text(path: &Path, max_bytes: usize) -> io::Result<String> {
+    kvorum_input_formats::text::read(open(path)?, max_bytes)
+}
+
+/// Reads a file with a key or another secret, without its last line end.
+pub fn read_secret(path: &Path) -> Result<String> {
+    let text =
+        read_text(path, MAX_SECRET_BYTES).map_err(|error| file_error(path, "read", &error))?;
+    Ok(text.trim_end_matches('\n').to_owned())
+}
+
 /// Reads up to one byte more than `max_bytes`, so that a later size check can reject the content.
-pub fn read_limited(source: impl Read, name: &Path, max_bytes: usize) -> Result<Vec<u8>> {
+fn read_limited(source: impl Read, name: &Path, max_bytes: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = source.take(max_bytes as u64 + 1).read_to_end(&mut bytes);
     read.map(|_| bytes)

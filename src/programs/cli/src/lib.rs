@@ -29,6 +29,7 @@ mod records;
 mod reference;
 mod saga;
 mod serve;
+mod settings;
 mod sink;
 mod txn;
 mod version;
@@ -178,7 +179,7 @@ enum Command {
 /// Runs the command in the process's arguments, and returns its exit code.
 pub fn main(build: BuildInfo) -> ExitCode {
     logging::escaping::escape_panics();
-    let matches = help::lay_out(Cli::command())
+    let matches = help::lay_out(settings::apply(Cli::command()))
         .version(&*build.describe().leak())
         .try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
@@ -200,9 +201,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
         serve::allocator::restart_with_settings(serve::memory_mib(args));
     }
 
-    let runtime = build_runtime(serves).map_err(|error| {
-        Error::unavailable(format!("can't start the runtime's threads: {error}"))
-    })?;
+    let runtime = build_runtime(serves)?;
     let done = runtime.block_on(async {
         let traces = context
             .otlp_endpoint
@@ -238,13 +237,25 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
 /// Builds the Tokio runtime. A node gets one worker thread for each core except one. That core is left for
 /// the log writer and RocksDB's threads, because every write waits for them. `TOKIO_WORKER_THREADS` overrides
 /// this.
-fn build_runtime(serves: bool) -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime(serves: bool) -> Result<tokio::runtime::Runtime, Error> {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let threads = match settings::variable("TOKIO_WORKER_THREADS") {
+        Some(text) => text
+            .parse()
+            .ok()
+            .filter(|threads| *threads > 0)
+            .ok_or_else(|| {
+                Error::invalid(format!(
+                    "TOKIO_WORKER_THREADS is {text:?}, but must be a number from 1"
+                ))
+            })?,
+        None if serves => cores.saturating_sub(1).max(1),
+        None => cores,
+    };
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if serves && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        builder.worker_threads(cores.saturating_sub(1).max(1));
-    }
-    builder.enable_all().build()
+    let runtime = builder.worker_threads(threads).enable_all().build();
+    runtime
+        .map_err(|error| Error::unavailable(format!("can't start the runtime's threads: {error}")))
 }
 
 async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result<Exit, CliError> {
@@ -299,7 +310,8 @@ fn usage_error(error: &clap::Error) -> ExitCode {
         .any(|pair| pair[0] == "--output" && pair[1] == "json")
         || arguments.iter().any(|argument| argument == "--output=json");
 
-    let tip = minus_tip(error, &arguments);
+    let tip =
+        minus_tip(error, &arguments).or_else(|| settings::variable_tip(error, &Cli::command()));
     if wants_json && !is_help {
         return CliError::from(Error::invalid(one_line(&error.render().to_string(), tip)))
             .report(OutputFormat::Json);
@@ -373,7 +385,7 @@ mod tests {
     #[test]
     fn clap_accepts_the_command_definition() {
         Cli::command().debug_assert();
-        help::lay_out(Cli::command()).debug_assert();
+        help::lay_out(settings::apply(Cli::command())).debug_assert();
     }
 
     #[test]

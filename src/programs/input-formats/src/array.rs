@@ -1,147 +1,111 @@
-//! Splits a JSON array into its elements. Only one element at a time is in memory, so an array of any size
-//! can be imported.
+//! Streams the elements of a JSON array, so that an array of any size can be imported.
 
-use std::io::{self, BufRead};
+use std::io::{self, Read};
 
-use super::input::{LineReader, MAX_LINE_BYTES};
-use super::json::StringTracker;
+use serde::de::{Deserialize, IgnoredAny};
 
-/// Finds the elements of an array. It does not check that an element is valid JSON.
+use crate::json;
+use crate::lines::{LineReader, MAX_LINE_BYTES, ReadResult, bad_line};
+
+const UNCLOSED: &str = "the file ends before the JSON array is closed: it may be incomplete";
+
+/// Reads an array whose opening bracket is the next byte of the input.
 #[derive(Default, Debug)]
-pub enum ArrayScanner {
-    /// The scanner has not reached the opening bracket yet.
-    #[default]
-    Start,
-    /// The scanner is inside the array, before an element or the closing bracket.
-    Inside,
-    /// The scanner has passed the closing bracket.
-    After,
-    /// The scanner has reported an error after which it returns no more elements.
-    Done,
+pub struct ArrayReader {
+    /// The bracket or comma after the last element, if the parser has consumed it.
+    separator: Option<u8>,
+    has_started: bool,
+    is_done: bool,
 }
 
-pub struct ArrayElement {
-    /// The line on which the element starts.
-    pub line: u64,
-    /// The element's JSON text, or the reason why it can't be read.
-    pub text: Result<Vec<u8>, String>,
-}
-
-impl ArrayScanner {
-    pub fn next(&mut self, input: &mut LineReader) -> io::Result<Option<ArrayElement>> {
-        loop {
-            let first = input.peek()?;
-            // `input.line` is the number of the last complete line, so the current line is the next one.
-            let line = input.line + 1;
-            match (&self, first) {
-                (Self::Done, _) | (Self::After, None) => return Ok(None),
-                (Self::After, Some(_)) => {
-                    return Ok(Some(
-                        self.fail(line, "there is text after the end of the JSON array"),
-                    ));
-                }
-                (_, None) => {
-                    let reason = "the JSON array is not closed: the file may be incomplete";
-                    return Ok(Some(self.fail(line, reason)));
-                }
-                (Self::Start, Some(_)) => *self = Self::Inside,
-                (Self::Inside, Some(b']')) => *self = Self::After,
-                (Self::Inside, Some(_)) => return self.read_element(input, line).map(Some),
-            }
-            // Skip the bracket.
-            input.consume(1);
+impl ArrayReader {
+    /// Returns the next element, and its first line. Nothing follows an error: the start of the next element is unknown.
+    pub fn next(&mut self, input: &mut LineReader) -> ReadResult<Option<(u64, Vec<u8>)>> {
+        if std::mem::replace(&mut self.is_done, true) {
+            return Ok(None);
         }
-    }
-
-    fn read_element(&mut self, input: &mut LineReader, line: u64) -> io::Result<ArrayElement> {
-        let mut element = PartialElement::default();
-        match element.read(input)? {
-            Some(b',') => *self = Self::Inside,
-            Some(_) => *self = Self::After,
-            None => {
-                return Ok(self.fail(
-                    line,
-                    "the file ends within this element: it may be incomplete",
+        let fail = |line, reason: &str| {
+            bad_line(line, format!("{reason}; the rest of the file is ignored"))
+        };
+        input.skip_whitespace()?;
+        let separator = match self.separator.take() {
+            None => input.next_byte()?,
+            consumed => consumed,
+        };
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        let is_closed = match (separator, input.skip_whitespace()?) {
+            (Some(b']'), _) => true,
+            (_, None) => return Err(bad_line(input.number, UNCLOSED)),
+            (_, Some(b']')) => input.next_byte()?.is_some(),
+            _ if is_first || separator == Some(b',') => false,
+            _ => {
+                return Err(fail(
+                    input.number,
+                    "a comma is missing between two elements",
                 ));
             }
+        };
+        if is_closed {
+            let rest = input.skip_whitespace()?;
+            let error = fail(
+                input.number,
+                "there is text after the end of the JSON array",
+            );
+            return rest.map_or(Ok(None), |_| Err(error));
         }
-        Ok(ArrayElement {
-            line,
-            text: element.finish(),
-        })
-    }
 
-    /// Ends the scan, and returns an element that reports the reason.
-    fn fail(&mut self, line: u64, reason: &str) -> ArrayElement {
-        *self = Self::Done;
-        ArrayElement {
-            line,
-            text: Err(reason.to_owned()),
+        let (line, text) = (input.number, Vec::new());
+        let mut recorder = Recorder { input, text, line };
+        let mut parser = serde_json::Deserializer::from_reader(&mut recorder);
+        let parsed = IgnoredAny::deserialize(&mut parser);
+        let (mut text, last_line) = (recorder.text, recorder.line);
+        match parsed {
+            Err(error) if error.is_io() => Err(io::Error::from(error).into()),
+            _ if text.len() == MAX_LINE_BYTES => {
+                let reason = format!("the element exceeds the limit of {MAX_LINE_BYTES} bytes");
+                Err(fail(line, &reason))
+            }
+            Err(error) if error.is_eof() => Err(bad_line(line, UNCLOSED)),
+            Err(error) => {
+                let offset = text.len().saturating_sub(1);
+                if let Ok(Some(rest)) = input.next_line()
+                    && rest.number == last_line
+                {
+                    text.extend(rest.text());
+                }
+                let reason = json::explain_syntax(&error, &text, offset);
+                Err(fail(last_line, &reason))
+            }
+            Ok(IgnoredAny) => {
+                // The parser finds the end of a number only by reading the next byte.
+                let is_number = matches!(text.first(), Some(b'-' | b'0'..=b'9'));
+                self.separator = text.pop_if(|last| is_number && matches!(last, b',' | b']'));
+                self.is_done = false;
+                Ok(Some((line, text)))
+            }
         }
     }
 }
 
-#[derive(Default)]
-struct PartialElement {
+/// Passes at most [`MAX_LINE_BYTES`] to the parser, and keeps them.
+struct Recorder<'a> {
+    input: &'a mut LineReader,
     text: Vec<u8>,
-    /// The number of bytes so far. `text` stops growing if that exceeds the limit.
-    length: usize,
-    /// The number of open arrays and objects.
-    depth: usize,
-    strings: StringTracker,
+    /// The line of the last byte.
+    line: u64,
 }
 
-impl PartialElement {
-    /// Reads up to and including the comma or bracket after the element, and returns that byte, or `None` if the input
-    /// ends first.
-    fn read(&mut self, input: &mut LineReader) -> io::Result<Option<u8>> {
-        loop {
-            let buffer = input.fill_buf()?;
-            if buffer.is_empty() {
-                return Ok(None);
-            }
-            let end = self.scan(buffer);
-            let content = &buffer[..end.unwrap_or(buffer.len())];
-            self.length += content.len();
-            if self.length <= MAX_LINE_BYTES {
-                self.text.extend_from_slice(content);
-            }
-            let line_ends = content.iter().filter(|byte| **byte == b'\n').count();
-            let after = end.map(|end| buffer[end]);
-            let used = content.len() + usize::from(after.is_some());
-            input.consume(used);
-            input.line += line_ends as u64;
-            if after.is_some() {
-                return Ok(after);
-            }
+impl Read for Recorder<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.line = self.input.number;
+        if self.text.len() < MAX_LINE_BYTES
+            && let Some(target) = buffer.first_mut()
+            && let Some(byte) = self.input.next_byte()?
+        {
+            *target = byte;
+            self.text.push(byte);
+            return Ok(1);
         }
-    }
-
-    /// Follows the strings and brackets in the next bytes of the array. If it reaches the comma or bracket after the
-    /// element, it stops there, and returns that position.
-    fn scan(&mut self, buffer: &[u8]) -> Option<usize> {
-        for (position, &byte) in buffer.iter().enumerate() {
-            let is_in_string = self.strings.is_inside_after(byte.into());
-            if is_in_string {
-                continue;
-            }
-            match byte {
-                b'[' | b'{' => self.depth += 1,
-                b',' | b']' if self.depth == 0 => return Some(position),
-                b']' | b'}' => self.depth = self.depth.saturating_sub(1),
-                _ => {}
-            }
-        }
-        None
-    }
-
-    fn finish(self) -> Result<Vec<u8>, String> {
-        if self.length > MAX_LINE_BYTES {
-            return Err(format!(
-                "the element has {} bytes, more than the limit of {MAX_LINE_BYTES}",
-                self.length
-            ));
-        }
-        Ok(self.text)
+        Ok(0)
     }
 }

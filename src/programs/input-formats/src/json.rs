@@ -1,12 +1,15 @@
 //! Extracts keys and values from JSON objects. Numbers are copied as text, so that they keep all digits.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde_json::error::Category;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::text::{NOT_UTF_8, remark};
 use kvorum_types::Expiry;
 use kvorum_types::json::parse_json;
 
@@ -27,32 +30,61 @@ const EXPORTED_FIELDS: [&str; 10] = [
 /// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
 /// unique, because most programs would read only one of two fields with the same name.
 pub fn check_object(text: &[u8]) -> Result<&str, String> {
-    let text = std::str::from_utf8(text)
-        .map_err(|error| format!("the text is not UTF-8 at byte {}", error.valid_up_to() + 1))?;
-    serde_json::from_str::<UniqueNames>(text).map_err(|error| explain(&error))?;
+    let text = str::from_utf8(text).map_err(|_| format!("the text {NOT_UTF_8}"))?;
+    serde_json::from_str::<UniqueNames>(text).map_err(|error| match error.classify() {
+        Category::Eof => format!(
+            "incomplete JSON value ({}): write each record on one line, for example with `jq -c .`",
+            reason(&error)
+        ),
+        Category::Data => reason(&error),
+        _ => {
+            let line = text
+                .lines()
+                .nth(error.line().saturating_sub(1))
+                .unwrap_or_default();
+            explain_syntax(&error, line.as_bytes(), error.column().saturating_sub(1))
+        }
+    })?;
     if !text.trim_ascii_start().starts_with('{') {
         return Err("the value is not a JSON object".to_owned());
     }
     Ok(text)
 }
 
-/// Describes why a record can't be parsed. Omits the parser's line number, which counts from the start of the record.
-fn explain(error: &serde_json::Error) -> String {
+/// Returns the parser's message without its position, which counts from the start of the record.
+fn reason(error: &serde_json::Error) -> String {
     let message = error.to_string();
-    let reason = match message.rsplit_once(" at line ") {
-        Some((reason, _)) => reason,
-        None => message.as_str(),
+    message
+        .rsplit_once(" at line ")
+        .map_or(&*message, |(reason, _)| reason)
+        .to_owned()
+}
+
+/// Describes a syntax error at an offset in `text`.
+pub(crate) fn explain_syntax(error: &serde_json::Error, text: &[u8], offset: usize) -> String {
+    let (before, rest) = text.split_at(offset.min(text.len()));
+    let rest = String::from_utf8_lossy(&rest[..rest.len().min(30)]);
+    let advice = match rest.as_bytes() {
+        [b'/', b'/' | b'*', ..] | [b'#', ..] => ": JSON has no comments",
+        [b'\'', ..] => ": JSON needs double quotes",
+        [b'N', b'a', b'N', ..] | [b'I', b'n', b'f', ..] => {
+            ": JSON has neither NaN nor Infinity, so write null or a string"
+        }
+        [b',', ..] | [b'}' | b']', ..]
+            if rest == "," || before.trim_ascii_end().ends_with(b",") =>
+        {
+            ": JSON allows no trailing comma"
+        }
+        _ if !text.trim_ascii_start().starts_with(b"{") => {
+            ": for CSV or plain text, use --format csv or --format lines"
+        }
+        _ => "",
     };
-    match error.classify() {
-        serde_json::error::Category::Eof => format!(
-            "incomplete JSON value ({reason}): write each record on one line, for example with `jq -c .`"
-        ),
-        serde_json::error::Category::Data => reason.to_owned(),
-        _ => format!(
-            "invalid JSON ({reason} at byte {}): for CSV or plain text, use --format csv or --format lines",
-            error.column()
-        ),
-    }
+    format!(
+        "invalid JSON at `{rest}`{}: {}{advice}",
+        remark(&rest),
+        reason(error)
+    )
 }
 
 /// The value of the field that identifies an object.
@@ -157,66 +189,34 @@ fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, St
 
 /// Removes whitespace between the tokens of valid JSON.
 pub fn compact(json: &str) -> String {
-    let mut strings = StringTracker::default();
-    json.chars()
-        .filter(|next| strings.is_inside_after(*next) || !next.is_ascii_whitespace())
-        .collect()
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let is_kept = |next: &char| {
+        is_in_string ^= *next == '"' && !is_escaped;
+        is_escaped = *next == '\\' && !is_escaped;
+        is_in_string || !next.is_ascii_whitespace()
+    };
+    json.chars().filter(is_kept).collect()
 }
 
-/// Finds the strings in JSON text.
-#[derive(Default)]
-pub(crate) struct StringTracker {
-    is_inside: bool,
-    is_escaped: bool,
-}
-
-impl StringTracker {
-    /// Processes the next character, and returns whether a string is open after it.
-    pub fn is_inside_after(&mut self, next: char) -> bool {
-        if self.is_escaped {
-            self.is_escaped = false;
-        } else if next == '"' {
-            self.is_inside = !self.is_inside;
-        } else if next == '\\' && self.is_inside {
-            self.is_escaped = true;
-        }
-        self.is_inside
-    }
-}
-
-/// Returns the JSON text of the field `name` of an object, or of the element with the index `name` of an
-/// array. `json` must be valid.
+/// Returns the JSON text of the field `name` of an object, or of the element with the index `name` of an array. The
+/// name may differ in case if only one field matches.
 fn child<'a>(json: &'a str, name: &str) -> Option<&'a str> {
-    let json = json.trim_ascii_start();
-    let is_object = json.starts_with('{');
-    let mut rest = json.strip_prefix(['{', '['])?;
-    for index in 0_usize.. {
-        rest = rest.trim_start_matches(|next: char| next == ',' || next.is_ascii_whitespace());
-        let is_wanted = if is_object {
-            let (field, after) = split_value(rest)?;
-            rest = after
-                .trim_ascii_start()
-                .strip_prefix(':')?
-                .trim_ascii_start();
-            serde_json::from_str::<String>(field).ok()? == name
-        } else {
-            index.to_string() == name
-        };
-        let (value, after) = split_value(rest)?;
-        if is_wanted {
-            return Some(value);
-        }
-        rest = after;
-    }
-    None
-}
-
-/// Splits `text` after the JSON value at its start. Returns `None` if there is no value, for example at the
-/// end of an object or array.
-fn split_value(text: &str) -> Option<(&str, &str)> {
-    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
-    values.next()?.ok()?;
-    Some(text.split_at(values.byte_offset()))
+    let Ok(fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(json) else {
+        let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
+        let index = name
+            .parse()
+            .ok()
+            .filter(|index: &usize| index.to_string() == name)?;
+        return elements.get(index).map(|element| element.get());
+    };
+    let mut similar = fields
+        .iter()
+        .filter(|(other, _)| other.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value);
+    let found = fields
+        .get(name)
+        .or_else(|| similar.next().filter(|_| similar.next().is_none()));
+    found.map(|value| value.get())
 }
 
 /// A JSON value without duplicate field names. Deserializing it only checks the field names, and stores

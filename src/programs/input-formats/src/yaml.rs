@@ -1,72 +1,29 @@
 //! Parses saga definitions in YAML or JSON. YAML is a superset of JSON, so one parser reads both.
 
-use kvorum_definitions::saga::limits;
+use crate::text::remark;
 use kvorum_definitions::saga::{Definition, SagaSpec};
 use kvorum_types::Error;
-use serde_json::Value;
 
 pub fn parse(text: &str) -> Result<Definition, Error> {
-    if text.len() > limits::MAX_SAGA_DEFINITION_BYTES {
-        return Err(Error::invalid(format!(
-            "the definition has more than {} bytes: move some of its steps to child sagas",
-            limits::MAX_SAGA_DEFINITION_BYTES
-        )));
-    }
-    match serde_saphyr::from_str::<SagaSpec>(text) {
-        Ok(document) => document.check(),
-        Err(error) => {
-            // Missing quotes are a likely cause, and get their own message.
-            if let Ok(value) = serde_saphyr::from_str::<Value>(text)
-                && let Some(message) = needs_quotes("", false, &value)
-            {
-                return Err(Error::invalid(message));
-            }
-            Err(Error::invalid(format!(
-                "invalid definition: {}; see docs/guides/sagas.md for the format",
-                error.without_snippet()
-            )))
+    let spec = serde_saphyr::from_str::<SagaSpec>(text).map_err(|error| {
+        let error = error.without_snippet();
+        let mut reason = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        let index = error.location().and_then(|at| at.line().checked_sub(1));
+        if let Some(line) = index.and_then(|index| text.lines().nth(index as usize)) {
+            let line: String = line.trim_ascii().chars().take(100).collect();
+            reason += &format!(", in `{line}`{}", remark(&line));
         }
-    }
-}
-
-/// Fields whose values are strings.
-const STRING_FIELDS: [&str; 7] = [
-    "name",
-    "queue",
-    "activity",
-    "txn",
-    "signal",
-    "saga",
-    "final_kinds",
-];
-
-/// Finds a string that needs quotes, because YAML parses it as a boolean or a number. Returns a message that
-/// explains how to write it.
-fn needs_quotes(path: &str, must_be_string: bool, value: &Value) -> Option<String> {
-    let kind = match value {
-        Value::Bool(_) if must_be_string => "a boolean",
-        Value::Number(_) if must_be_string => "a number",
-        Value::Array(elements) => {
-            return elements.iter().enumerate().find_map(|(index, element)| {
-                needs_quotes(&format!("{path}[{index}]"), must_be_string, element)
-            });
+        if let serde_saphyr::Error::InvalidScalar {
+            ty: "u32" | "u64", ..
+        } = error
+        {
+            reason += ": write a whole number without quotes or a unit";
         }
-        Value::Object(members) => {
-            return members.iter().find_map(|(name, value)| {
-                let path = if path.is_empty() {
-                    name.clone()
-                } else {
-                    format!("{path}.{name}")
-                };
-                needs_quotes(&path, STRING_FIELDS.contains(&name.as_str()), value)
-            });
-        }
-        _ => return None,
-    };
-    Some(format!(
-        "{path} must be a string, but YAML reads it as {kind} ({value}): write it in quotes, such as \
-         \"yes\" or \"5\". Without quotes, yes, no, on, off, true and false are booleans"
-    ))
+        Error::invalid(format!(
+            "invalid definition: {reason}; see docs/guides/sagas.md for the format"
+        ))
+    })?;
+    spec.check()
 }
 
 #[cfg(test)]
@@ -106,44 +63,24 @@ steps:
     }
 
     #[test]
-    fn strings_that_yaml_reads_as_other_types_need_quotes() {
+    fn names_need_no_quotes_and_errors_name_their_line() {
         let saga = |step: &str| {
-            format!("name: x\nversion: 1\nsteps:\n  - {{name: first, activity: a}}\n  - {step}\n")
+            parse(&format!(
+                "name: x\nversion: 1\nsteps:\n  - name: a\n    {step}\n"
+            ))
         };
-        for (step, message) in [
-            (
-                "{name: b, signal: yes}",
-                "steps[1].signal must be a string, but YAML reads it as a boolean (true)",
-            ),
-            ("{name: b, signal: on}", "steps[1].signal"),
-            ("{name: off, activity: a}", "steps[1].name"),
-            (
-                "{name: 5, activity: a}",
-                "steps[1].name must be a string, but YAML reads it as a number (5)",
-            ),
-            ("{name: b, txn: 1.5}", "steps[1].txn"),
-            ("{name: b, child: {saga: 7}}", "steps[1].child.saga"),
-            (
-                "{parallel: [{name: b, activity: no}]}",
-                "steps[1].parallel[0].activity",
-            ),
-            (
-                "{name: b, activity: a, retry: {final_kinds: [a, 404]}}",
-                "steps[1].retry.final_kinds[1]",
-            ),
-        ] {
-            let error = parse(&saga(step)).expect_err(step);
-            assert!(
-                error.message.contains(message) && error.message.contains("in quotes"),
-                "{step}: {error}"
-            );
+        for name in ["yes", "off", "404", "1e3"] {
+            let quoted = saga(&format!("signal: \"{name}\"")).expect(name);
+            assert_eq!(saga(&format!("signal: {name}")).expect(name), quoted);
         }
-        for valid in [
-            "{name: b, signal: \"yes\"}",
-            "{name: '5', activity: a}",
-            "{name: b, activity: a, pivot: true}",
+        for (step, cause) in [
+            ("retry:\n      max_attempts: many", "`max_attempts: many`"),
+            ("sleep_ms: \"3\"", "without quotes"),
+            ("txn: a\n    pivot: maybe", "line 6"),
+            ("txn:\u{a0}a\n    pivot: true", "no-break space"),
         ] {
-            parse(&saga(valid)).expect(valid);
+            let error = saga(step).expect_err(step);
+            assert!(error.message.contains(cause), "{error}");
         }
     }
 }

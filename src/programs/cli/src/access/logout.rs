@@ -3,8 +3,9 @@
 use serde_json::json;
 
 use crate::admin;
-use crate::context::{CliContext, variable};
+use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
+use crate::settings::variable;
 use kvorum_protocol::v1;
 use kvorum_types::Error;
 

@@ -10,6 +10,7 @@ use crate::exit::{CliError, Exit, file_error};
 use crate::output::Text;
 use crate::{admin, output};
 use kvorum_access::KeyFingerprint;
+use kvorum_input_formats::lines::{LineReader, ReadError};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_tls::CertificateInfo;
@@ -134,10 +135,13 @@ impl PasswordArgs {
         }
 
         let password = if self.password_stdin {
-            match std::io::stdin().lines().next() {
-                Some(line) => line.map_err(unreadable)?,
-                None => String::new(),
-            }
+            let mut lines = LineReader::new(Box::new(std::io::stdin())).map_err(unreadable)?;
+            let line = lines.next_line().map_err(|error| match error {
+                ReadError::File(error) => unreadable(error),
+                ReadError::Line(bad) => unreadable(std::io::Error::other(bad.reason)),
+            })?;
+            let text = line.map(|line| line.text().to_vec()).unwrap_or_default();
+            String::from_utf8(text).map_err(|error| unreadable(std::io::Error::other(error)))?
         } else {
             let password = ask("New password: ")?;
             if ask("Repeat the password: ")? != password {

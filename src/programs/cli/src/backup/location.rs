@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::RangedU64ValueParser;
 
-use crate::exit::file_error;
+use crate::{input, settings};
 use kvorum_backup_tool::{BackupLocation, DEFAULT_PARALLELISM, EncryptionKey};
 use kvorum_types::Result;
 
@@ -18,20 +18,22 @@ pub struct ParallelArgs {
 #[derive(clap::Args, Debug)]
 pub struct LocationArgs {
     /// A directory, or a URL that begins with s3://, gs:// or az://.
-    #[arg(env = "KVORUM_BACKUP_LOCATION")]
+    #[arg(env = "KVORUM_BACKUP_LOCATION", value_parser = location)]
     pub location: String,
     /// Encrypt and decrypt with the key in this file.
     #[arg(long, env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 }
 
+fn location(text: &str) -> Result<String, String> {
+    Ok(settings::expand_path(text.into())?.display().to_string())
+}
+
 impl LocationArgs {
     pub fn open(&self, create: bool) -> Result<BackupLocation> {
         let mut key = None;
         if let Some(path) = &self.key_file {
-            let text =
-                std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
-            key = Some(EncryptionKey::parse(&text)?);
+            key = Some(EncryptionKey::parse(&input::read_secret(path)?)?);
         }
         BackupLocation::open(&self.location, key, create)
     }

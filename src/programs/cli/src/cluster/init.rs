@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::context::{CliContext, check_address};
 use crate::exit::{CliError, Exit};
 use crate::output::Text;
-use crate::records::{FileFormat, RecordReader, SourceArgs};
+use crate::records::{CsvArgs, FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
 use kvorum_protocol::v1::{InitReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
@@ -68,7 +68,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
         key: None,
         key_type: None,
         prefix: OsString::new(),
-        delimiter: None,
+        csv: CsvArgs::default(),
     };
 
     let mut keys: Vec<Bytes> = Vec::new();

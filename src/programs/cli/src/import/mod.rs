@@ -78,7 +78,7 @@ Examples:
   kvorum import users.ndjson --key id --prefix user/
   kvorum import users.ndjson --key id --prefix '(\"user\")'
   kvorum import cities.csv --key code --prefix city/
-  kvorum import cities.csv --key code --delimiter ';'
+  kvorum import cities.csv --key code --column population:number
   kvorum import /usr/share/dict/words --format lines --prefix word/
   kvorum export | kvorum --endpoints other:7400 import -
   kvorum import --from-etcd 10.0.0.1:2379,10.0.0.2:2379
@@ -87,11 +87,14 @@ Examples:
   kvorum import --from-temporal 10.0.0.1:7233 --namespace orders
 
 A JSON object is stored exactly as it is in the file. A CSV row is stored as a JSON object whose fields are \
-strings. A number that is used as a key keeps its digits: 1.50 and 1.5 are different keys. The number 1 and \
+strings, unless --column gives them a type. A number that is used as a key keeps its digits: 1.50 and 1.5 are different keys. The number 1 and \
 the string \"1\" are the same key.
 
 If several records have the same key, the last one in the file wins. Importing a file again gives the same \
-rows. Exported rows keep their expiries, and those that have expired are skipped. Empty lines are skipped. Byte order marks and Windows line breaks are removed.
+rows. Exported rows keep their expiries, and those that have expired are skipped. Empty lines are skipped.
+
+A file can be in UTF-8, or in UTF-16 with a byte order mark, and can have any line ends. The header of a CSV file is \
+the first row that has the column of --key, in upper or lower case.
 
 With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
 over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
@@ -479,7 +482,11 @@ async fn write_batch(
 fn progress_bar(source: &SourceArgs) -> ProgressBar {
     // The total size is known only for JSON objects, which are stored unchanged. CSV rows are converted to
     // JSON, and exported rows are decoded.
-    let is_exact = source.format() == FileFormat::Ndjson && source.key.is_some();
+    let is_compressed = source
+        .file
+        .extension()
+        .is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
+    let is_exact = source.format() == FileFormat::Ndjson && source.key.is_some() && !is_compressed;
     let total_bytes = match std::fs::metadata(&source.file) {
         Ok(metadata) if is_exact && metadata.is_file() => Some(metadata.len()),
         _ => None,

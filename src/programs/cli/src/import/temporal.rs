@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::context::{CliContext, check_address, variable};
+use crate::context::{CliContext, check_address};
 use crate::exit::{CliError, Exit};
 use crate::output::Text;
 use crate::progress;
+use crate::settings::variable;
 use kvorum_temporal_import::{ImportedNamespace, TemporalImport, TemporalSource};
 use kvorum_tls::TlsFiles;
 use kvorum_types::{Error, Result};

@@ -40,7 +40,10 @@ impl File {
             format: Some(self.format),
             key: self.key.map(str::to_owned),
             prefix: prefix.into(),
-            delimiter: None,
+            csv: crate::records::CsvArgs {
+                keep_spaces: self.format == FileFormat::Csv,
+                ..Default::default()
+            },
         };
         Args {
             #[cfg(feature = "etcd")]
@@ -281,13 +284,16 @@ fn lines_that_import_would_change_are_not_exported() {
         let mut text = Vec::new();
         write_line(&mut text, b"k", value, false, is_first).map(|()| text)
     };
-    for value in ["", "a\nb", "a\r", "\u{feff}a"] {
-        assert!(export(value.as_bytes(), true).is_err(), "{value:?}");
+    for value in ["", " ", "a\nb", "a\r", "a\rb", "\u{feff}a"] {
+        assert!(export(value.as_bytes(), false).is_err(), "{value:?}");
     }
-    assert_eq!(
-        export(b"\xef\xbb\xbfa\rb", false).expect("not the first line"),
-        b"\xef\xbb\xbfa\rb\n"
-    );
+    for value in [&b"\xff\xfea"[..], b"\x1f\x8b\x08", b"a\0"] {
+        assert!(export(value, true).is_err(), "{value:?}");
+        assert_eq!(
+            export(value, false).expect("not the first line"),
+            [value, b"\n"].concat()
+        );
+    }
 }
 
 async fn import(client: &Client, file: &File, prefix: &str) -> (ImportStats, Result<(), CliError>) {

@@ -2,6 +2,7 @@
 //!
 //! The module `show` formats indexes, and `verify` checks an index against the indexed rows.
 
+mod empty;
 pub mod lookup;
 pub mod query;
 mod show;

@@ -31,7 +31,8 @@ Each line of output is a row's key with its indexed fields, or a group. With --o
 object. The last object contains the timestamp of the results (watermark) and, if there are more results, \
 the token of the next page (page_token). For a search, it also has the number of results (total_hits).
 
-Numbers keep all of their digits, in conditions and in results.
+Numbers keep all of their digits, in conditions and in results. A number never matches a string, such as \"12\". \
+If a query without results compares the two, it says so on standard error.
 
 A query fails if the index has halted, or if a row that can't be indexed could change its results. The error \
 names the row. With --allow-incomplete, exit code 1 means that the index has halted, so the results are out of date.";
@@ -144,7 +145,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     };
     let query = client
         .query(&args.name)
-        .with_message(request)
+        .with_message(request.clone())
         .at_least(args.at_least.unwrap_or_default());
 
     // --at-least replaces the wait for the latest writes.
@@ -153,12 +154,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     } else {
         Freshness::Latest
     };
-    print_pages(context, &args, query.freshness(freshness)).await
+    print_pages(context, &args, &request, query.freshness(freshness)).await
 }
 
 async fn print_pages(
     context: &CliContext,
     args: &Args,
+    request: &kvorum_protocol::v1::IndexQuery,
     mut query: IndexQuery,
 ) -> Result<Exit, CliError> {
     let mut out = output::stdout();
@@ -195,6 +197,16 @@ async fn print_pages(
         }
 
         print_summary(context, args, &page)?;
+        if remaining == args.limit && args.page_token.is_none() {
+            match super::empty::explain(&query, request).await {
+                Ok(None) => {}
+                Ok(Some(reason)) => output::note(format!("no results: {reason}")),
+                Err(error) => output::note(format!(
+                    "no results; can't check the types of the fields: {}",
+                    error.message
+                )),
+            }
+        }
         return Ok(if page.halted.is_some() {
             Exit::Negative
         } else {

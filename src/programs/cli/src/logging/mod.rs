@@ -30,8 +30,12 @@ pub enum LogFormat {
 
 /// Starts logging. `KVORUM_LOG` sets the levels, as in `info` or `kvorum=debug,openraft=warn`.
 pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
-    let filter = EnvFilter::try_from_env("KVORUM_LOG")
-        .unwrap_or_else(|_| EnvFilter::new("kvorum=info,openraft=error,warn"));
+    let chosen = crate::settings::variable("KVORUM_LOG").and_then(|levels| {
+        let warn =
+            |error: &_| crate::output::note(format!("warning: KVORUM_LOG is ignored: {error}"));
+        EnvFilter::try_new(levels).inspect_err(warn).ok()
+    });
+    let filter = chosen.unwrap_or_else(|| EnvFilter::new("kvorum=info,openraft=error,warn"));
     // At lower levels, this library logs the values of rows.
     let filter = filter.add_directive("tokio_postgres=warn".parse().expect("a valid directive"));
     // Without a thread for the log, the node can't start either, and reports that.

@@ -1,6 +1,8 @@
 //! Reads the records of a file one at a time, from NDJSON, a JSON array, CSV or plain lines.
 
+mod columns;
 mod keys;
+mod table;
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -8,17 +10,19 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use serde_json::Value;
 
 use crate::exit::file_error;
+use crate::output;
 use keys::{KeyElementType, RecordId, RecordKeys};
-use kvorum_input_formats::array::ArrayScanner;
-pub use kvorum_input_formats::input::BadLine;
-use kvorum_input_formats::input::{self, LineReader, trim_line_break};
-use kvorum_input_formats::{csv, json};
+use kvorum_input_formats::array::ArrayReader;
+pub use kvorum_input_formats::lines::BadLine;
+use kvorum_input_formats::lines::{LineReader, ReadError, ReadResult, bad_line};
+use kvorum_input_formats::{json, text};
 use kvorum_protocol::convert::checked_expiry;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use kvorum_types::{Error, Expiry, Result};
+pub use table::CsvArgs;
+use table::Table;
 
 /// The format of a file of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -36,10 +40,10 @@ pub enum FileFormat {
 /// The source of records, and how they are converted to keys and values.
 #[derive(clap::Args, Debug, Clone)]
 pub struct SourceArgs {
-    /// The file, or `-` for standard input.
+    /// The file, or `-` for standard input. It can be compressed with gzip.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// The format of the file. [default: csv for *.csv and *.tsv, otherwise ndjson]
+    /// The format of the file. [default: csv for *.csv, *.tsv and *.tab, also with .gz, otherwise ndjson]
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<FileFormat>,
     /// The column or field that is the key. Use a path such as /address/city for a nested field.
@@ -52,17 +56,15 @@ pub struct SourceArgs {
     /// A prefix to add to every key. If it is a tuple, each key becomes an additional element.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     pub prefix: OsString,
-    /// The column separator of a CSV file: one character, or `tab`. [default: tab for *.tsv, otherwise a
-    /// comma]
-    #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
-    pub delimiter: Option<u8>,
+    #[command(flatten)]
+    pub csv: CsvArgs,
 }
 
 impl SourceArgs {
     /// The format that was given, or the default for the file's name.
     pub fn format(&self) -> FileFormat {
         self.format.unwrap_or(match self.extension().as_str() {
-            "csv" | "tsv" => FileFormat::Csv,
+            "csv" | "tsv" | "tab" => FileFormat::Csv,
             _ => FileFormat::Ndjson,
         })
     }
@@ -76,20 +78,31 @@ impl SourceArgs {
         }
     }
 
+    fn is_tab_separated(&self) -> bool {
+        matches!(self.extension().as_str(), "tsv" | "tab")
+    }
+
+    /// The extension before any `.gz`, in lower case.
     fn extension(&self) -> String {
-        self.file
-            .extension()
-            .map(|extension| extension.to_string_lossy().to_lowercase())
-            .unwrap_or_default()
+        let name = self.file.to_string_lossy().to_lowercase();
+        let extension = Path::new(name.trim_end_matches(".gz")).extension();
+        extension.unwrap_or_default().to_string_lossy().into_owned()
     }
 }
 
-fn delimiter(text: &str) -> Result<u8, String> {
-    match text.as_bytes() {
-        b"tab" | b"\\t" => Ok(b'\t'),
-        [b'"' | b'\r' | b'\n'] => Err("quotes and line breaks can't separate columns".to_owned()),
-        [byte] if byte.is_ascii() => Ok(*byte),
-        _ => Err("give one ASCII character such as ';', or `tab`".to_owned()),
+/// Tells the user how an unusual file was read. Each note is printed only for its first line.
+struct Notes {
+    file: String,
+    print: fn(String),
+    printed: Vec<&'static str>,
+}
+
+impl Notes {
+    fn add(&mut self, line: u64, note: &'static str) {
+        if !self.printed.contains(&note) {
+            self.printed.push(note);
+            (self.print)(format!("note: line {line} of {}: {note}", self.file));
+        }
     }
 }
 
@@ -117,6 +130,7 @@ pub type ParsedRecord = Result<InputRecord, BadLine>;
 pub struct RecordReader {
     input: LineReader,
     layout: RecordLayout,
+    notes: Notes,
     args: SourceArgs,
     keys: RecordKeys,
 }
@@ -128,12 +142,8 @@ enum RecordLayout {
     /// Each line is a JSON object.
     Objects,
     /// The file is a JSON array of objects.
-    Array(ArrayScanner),
-    Csv {
-        header: Vec<String>,
-        key_column: usize,
-        delimiter: u8,
-    },
+    Array(ArrayReader),
+    Csv(Box<Table>),
 }
 
 impl RecordReader {
@@ -145,77 +155,87 @@ impl RecordReader {
     pub fn open(args: &SourceArgs, hex: bool) -> Result<Self> {
         let file = crate::input::open(&args.file)
             .map_err(|error| file_error(&args.file, "open", &error))?;
-        Self::new(file, args, hex)
+        Self::with_notes(file, args, hex, output::note)
     }
 
     /// Reads records from `reader` instead of opening the file in `args`.
+    #[cfg(test)]
     pub fn new(reader: Box<dyn Read + Send>, args: &SourceArgs, hex: bool) -> Result<Self> {
+        Self::with_notes(reader, args, hex, drop)
+    }
+
+    fn with_notes(
+        reader: Box<dyn Read + Send>,
+        args: &SourceArgs,
+        hex: bool,
+        print: fn(String),
+    ) -> Result<Self> {
         let format = args.format();
         if format == FileFormat::Lines && args.key.is_some() {
             return Err(Error::invalid(
                 "--key can't be used with --format lines: the line itself is the key",
             ));
         }
-        if format != FileFormat::Csv && args.delimiter.is_some() {
-            return Err(Error::invalid(
-                "--delimiter can only be used with CSV files: add --format csv",
-            ));
+        if format != FileFormat::Csv
+            && let Some(option) = args.csv.any_option()
+        {
+            return Err(Error::invalid(format!(
+                "{option} can only be used with CSV files: add --format csv"
+            )));
         }
         let keys = RecordKeys::new(args, hex)?;
         let read_error = |error| file_error(&args.file, "read", &error);
         let mut input = LineReader::new(reader).map_err(read_error)?;
-        if input.is_utf_16 {
-            return Err(Error::invalid(format!(
-                "{} is encoded in UTF-16: convert it, for example with `iconv -f UTF-16 -t UTF-8`",
-                args.name()
-            )));
-        }
+        let mut notes = Notes {
+            file: args.name(),
+            print,
+            printed: Vec::new(),
+        };
         let layout = match format {
             FileFormat::Lines => RecordLayout::Lines,
-            FileFormat::Ndjson if input.peek().map_err(read_error)? == Some(b'[') => {
-                RecordLayout::Array(ArrayScanner::default())
+            FileFormat::Ndjson if input.skip_whitespace().map_err(read_error)? == Some(b'[') => {
+                RecordLayout::Array(ArrayReader::default())
             }
             FileFormat::Ndjson => RecordLayout::Objects,
-            FileFormat::Csv => open_csv(&mut input, args)?,
+            FileFormat::Csv => match Table::open(&mut input, args, &mut notes) {
+                Ok(table) => RecordLayout::Csv(Box::new(table)),
+                Err(ReadError::File(error)) => return Err(read_error(error)),
+                Err(ReadError::Line(BadLine { line, reason })) => {
+                    return Err(Error::invalid(format!(
+                        "line {line} of {}: {reason}",
+                        args.name()
+                    )));
+                }
+            },
         };
         Ok(Self {
             input,
             layout,
+            notes,
             args: args.clone(),
             keys,
         })
     }
 
     /// Returns whether the next line can be read without waiting for input.
-    pub fn has_buffered_line(&mut self) -> bool {
+    pub fn has_buffered_line(&self) -> bool {
         self.input.has_buffered_line()
     }
 
-    fn read(&mut self) -> io::Result<Option<ParsedRecord>> {
+    fn read(&mut self) -> ReadResult<Option<InputRecord>> {
         match &mut self.layout {
-            RecordLayout::Csv {
-                header,
-                key_column,
-                delimiter,
-            } => {
-                let (line, fields) = match csv::read_row(&mut self.input, *delimiter)? {
-                    None => return Ok(None),
-                    Some(Err(bad)) => return Ok(Some(Err(bad))),
-                    Some(Ok(row)) => row,
-                };
-                let record = row_object(header, *key_column, fields).and_then(|(key, value)| {
-                    self.record(line, RecordId::Text(key.as_bytes()), value)
-                });
-                Ok(Some(record.map_err(|reason| BadLine { line, reason })))
-            }
-            RecordLayout::Array(elements) => {
-                let Some(element) = elements.next(&mut self.input)? else {
+            RecordLayout::Csv(table) => {
+                let Some(row) = table.next(&mut self.input, &mut self.notes)? else {
                     return Ok(None);
                 };
-                let line = element.line;
-                let text = match element.text {
-                    Ok(text) => text,
-                    Err(reason) => return Ok(Some(Err(BadLine { line, reason }))),
+                let record = self.record(row.line, RecordId::Text(row.key.as_bytes()), row.json);
+                record
+                    .map(Some)
+                    .map_err(|reason| bad_line(row.line, reason))
+            }
+            RecordLayout::Array(elements) => {
+                let Some((line, text)) = elements.next(&mut self.input)? else {
+                    return Ok(None);
                 };
                 let record = json::check_object(&text).and_then(|object| {
                     self.object_record(line, object, json::compact(object).into())
@@ -223,31 +243,34 @@ impl RecordReader {
                 if record.is_err() {
                     check_export_complete(&text)?;
                 }
-                Ok(Some(record.map_err(|reason| BadLine { line, reason })))
+                record.map(Some).map_err(|reason| bad_line(line, reason))
             }
             RecordLayout::Lines | RecordLayout::Objects => self.read_line(),
         }
     }
 
-    fn read_line(&mut self) -> io::Result<Option<ParsedRecord>> {
+    fn read_line(&mut self) -> ReadResult<Option<InputRecord>> {
         loop {
             let Some(next) = self.input.next_line()? else {
                 return Ok(None);
             };
-            let line = self.input.line;
-            let bytes = match next {
-                Ok(bytes) => Bytes::from(bytes),
-                Err(reason) => return Ok(Some(Err(BadLine { line, reason }))),
-            };
-            let text = bytes.slice_ref(trim_line_break(&bytes));
+            let line = next.number;
+            let text = Bytes::copy_from_slice(next.text());
 
-            // Skip empty lines. Among JSON objects, also skip lines that have only whitespace.
-            let is_plain_text = matches!(self.layout, RecordLayout::Lines);
-            if text.is_empty() || (!is_plain_text && text.trim_ascii().is_empty()) {
+            if text.trim_ascii().is_empty() {
                 continue;
             }
 
-            let record = if is_plain_text {
+            let record = if matches!(self.layout, RecordLayout::Lines) {
+                match str::from_utf8(&text) {
+                    Err(_) => self
+                        .notes
+                        .add(line, "the line is not UTF-8, and is read as bytes"),
+                    Ok(text) if text.trim() != text => self
+                        .notes
+                        .add(line, "the spaces around the line are part of the key"),
+                    Ok(_) => {}
+                }
                 self.record(line, RecordId::Text(&text), text.clone())
             } else {
                 json::check_object(&text)
@@ -256,7 +279,7 @@ impl RecordReader {
             if record.is_err() {
                 check_export_complete(&text)?;
             }
-            return Ok(Some(record.map_err(|reason| BadLine { line, reason })));
+            return record.map(Some).map_err(|reason| bad_line(line, reason));
         }
     }
 
@@ -314,9 +337,11 @@ impl Iterator for RecordReader {
     type Item = Result<ParsedRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.read()
-            .map_err(|error| file_error(&self.args.file, "read", &error))
-            .transpose()
+        Some(match self.read().transpose()? {
+            Ok(record) => Ok(Ok(record)),
+            Err(ReadError::Line(bad)) => Ok(Err(bad)),
+            Err(ReadError::File(error)) => Err(file_error(&self.args.file, "read", &error)),
+        })
     }
 }
 
@@ -333,107 +358,20 @@ fn check_export_complete(text: &[u8]) -> io::Result<()> {
 /// Checks that a value can be written as a line of text and restored exactly by `import --format lines`.
 /// `is_first` is true for the first line of the file.
 pub fn check_line(value: &[u8], is_first: bool) -> Result<(), &'static str> {
-    let mut marks = input::UTF_16_BOMS.into_iter().chain([input::BOM]);
     match value {
         [] => Err("is empty"),
         _ if value.contains(&b'\n') => Err("contains a line break"),
-        [.., b'\r'] => {
-            Err("ends with a carriage return, which would become part of the line break")
-        }
-        _ if is_first && marks.any(|mark| value.starts_with(mark)) => {
-            Err("starts with a byte order mark")
+        _ if value.contains(&b'\r') => Err("contains a carriage return"),
+        _ if value.trim_ascii().is_empty() => Err("has only white space"),
+        _ if value.starts_with(text::BOM.as_bytes()) => Err("starts with a byte order mark"),
+        _ if is_first && text::has_signature(value) => {
+            Err("starts with a byte order mark, or like a compressed file")
         }
         _ => Ok(()),
     }
 }
 
-/// Reads the header of a CSV file and finds the key column.
-fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout> {
-    let file = args.name();
-    let delimiter = args.delimiter.unwrap_or(if args.extension() == "tsv" {
-        b'\t'
-    } else {
-        b','
-    });
-    let header =
-        csv::read_row(input, delimiter).map_err(|error| file_error(&args.file, "read", &error))?;
-    let header = match header {
-        Some(Ok((_, names))) => names,
-        Some(Err(BadLine { line, reason })) => {
-            return Err(Error::invalid(format!(
-                "invalid header on line {line} of {file}: {reason}"
-            )));
-        }
-        None => {
-            return Err(Error::invalid(format!(
-                "{file} is empty: a CSV file must start with a header"
-            )));
-        }
-    };
-
-    for (column, name) in header.iter().enumerate() {
-        if let Some(earlier) = header[..column].iter().position(|other| other == name) {
-            return Err(Error::invalid(format!(
-                "columns {} and {} of {file} are both named {name:?}: rename one in the header on line {}, \
-                 or its values would be lost",
-                earlier + 1,
-                column + 1,
-                input.line
-            )));
-        }
-    }
-    let names = header.join(", ");
-    let Some(key) = &args.key else {
-        return Err(Error::invalid(format!(
-            "a CSV file needs --key COLUMN, the column with the key. The columns of {file} are: {names}"
-        )));
-    };
-    let Some(key_column) = header.iter().position(|name| name == key) else {
-        let hint = match header.as_slice() {
-            [only] if only.contains([';', '\t', '|', ',']) => {
-                ". If these are several columns, set their separator, for example --delimiter ';'"
-            }
-            _ => "",
-        };
-        return Err(Error::invalid(format!(
-            "unknown column {key:?}. The columns of {file} are: {names}{hint}"
-        )));
-    };
-    Ok(RecordLayout::Csv {
-        header,
-        key_column,
-        delimiter,
-    })
-}
-
-/// Returns the key of a CSV row, and the row as a JSON object.
-fn row_object(
-    header: &[String],
-    key_column: usize,
-    fields: Vec<String>,
-) -> Result<(String, String), String> {
-    if fields.len() != header.len() {
-        return Err(format!(
-            "the row has {} fields, but the header has {}",
-            fields.len(),
-            header.len()
-        ));
-    }
-    let key = fields[key_column].clone();
-    if key.is_empty() {
-        return Err(format!(
-            "the key is empty (column {}, {:?}): every row needs a unique key",
-            key_column + 1,
-            header[key_column]
-        ));
-    }
-    let object: serde_json::Map<String, Value> = header
-        .iter()
-        .cloned()
-        .zip(fields.into_iter().map(Value::from))
-        .collect();
-    Ok((key, Value::from(object).to_string()))
-}
-
+#[cfg(test)]
+mod saved_tests;
 #[cfg(test)]
 mod tests;

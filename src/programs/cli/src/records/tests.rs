@@ -1,7 +1,9 @@
 //! Tests of reading files in all formats. The files contain what other programs write, such as byte order
 //! marks and Windows line breaks.
 
+use super::table::delimiter;
 use super::*;
+use kvorum_input_formats::lines::MAX_LINE_BYTES;
 
 fn args(format: FileFormat, key: Option<&str>) -> SourceArgs {
     let key = key.map(str::to_owned);
@@ -11,7 +13,7 @@ fn args(format: FileFormat, key: Option<&str>) -> SourceArgs {
         key,
         key_type: None,
         prefix: "p/".into(),
-        delimiter: None,
+        csv: CsvArgs::default(),
     }
 }
 
@@ -51,7 +53,7 @@ fn bad(next: &ParsedRecord) -> (u64, &str) {
 #[test]
 fn lines_lose_only_their_line_breaks() {
     let expected = [record(1, "p/a ", "a "), record(3, "p/b", "b")];
-    assert_eq!(read(FileFormat::Lines, None, "a \n\nb"), expected);
+    assert_eq!(read(FileFormat::Lines, None, "a \n \t\nb"), expected);
     assert_eq!(
         read(FileFormat::Lines, None, "\u{feff}a \r\n\r\nb\r\n"),
         expected
@@ -139,7 +141,7 @@ fn csv_rows_become_objects() {
     let records = read(
         FileFormat::Csv,
         Some("code"),
-        "\u{feff}name,code\r\n\"A, B\",ab\r\nshort\r\na,b,c\r\nC,c\r\n,",
+        "\u{feff}name,code\r\n\"A, B\",ab\r\nshort\r\na,b,c\r\nC,c\r\nD,",
     );
     assert_eq!(
         records[0],
@@ -161,16 +163,16 @@ fn csv_rows_become_objects() {
 #[test]
 fn the_column_separator_is_configurable() {
     let mut args = args(FileFormat::Csv, Some("id"));
-    assert!(rejection(&args, "id;name\n1;a\n").contains("--delimiter"));
-    args.delimiter = Some(b';');
+    assert!(rejection(&args, "id:name\n1:a\n").contains("--delimiter"));
+    args.csv.delimiter = Some(b':');
     assert_eq!(
-        read_with(&args, "id;name\n1;a,b\n"),
+        read_with(&args, "id:name\n1:a,b\n"),
         [record(2, "p/1", r#"{"id":"1","name":"a,b"}"#)]
     );
     let tsv = SourceArgs {
         file: "x.TSV".into(),
         format: None,
-        delimiter: None,
+        csv: CsvArgs::default(),
         ..args
     };
     assert_eq!(
@@ -188,13 +190,13 @@ fn files_that_would_lose_data_are_rejected() {
     assert!(rejection(&csv, "").contains("empty"));
     assert!(rejection(&args(FileFormat::Csv, None), "id,name\n").contains("id, name"));
     for format in [FileFormat::Csv, FileFormat::Lines, FileFormat::Ndjson] {
-        assert!(rejection(&args(format, None), b"\xff\xfei\x00d\x00").contains("UTF-16"));
+        assert!(rejection(&args(format, None), b"i\x00d\x00").contains("UTF-16"));
     }
 }
 
 #[test]
 fn a_line_over_the_limit_is_skipped_and_reported() {
-    let mut text = vec![b'x'; input::MAX_LINE_BYTES + 10];
+    let mut text = vec![b'x'; MAX_LINE_BYTES + 10];
     text.extend_from_slice(b"\nshort\n");
     let records = read(FileFormat::Lines, None, text);
     assert!(bad(&records[0]).1.contains("limit"));

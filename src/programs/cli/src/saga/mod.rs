@@ -6,7 +6,6 @@ mod schedule;
 mod show;
 
 use std::ffi::OsString;
-use std::io::Read;
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -341,11 +340,12 @@ async fn define(
     file: &std::path::Path,
     check_only: bool,
 ) -> Result<Exit, CliError> {
-    let read_error = |error: std::io::Error| file_error(file, "read", &error);
-    let opened = input::open(file).map_err(read_error)?;
-    // One byte more than the limit lets the parser reject a file that is too large.
-    let limited = opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1);
-    let text = std::io::read_to_string(limited).map_err(read_error)?;
+    let text = input::read_text(file, MAX_SAGA_DEFINITION_BYTES).map_err(|error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => Error::invalid(format!(
+            "the definition has more than {MAX_SAGA_DEFINITION_BYTES} bytes: move some of its steps to child sagas"
+        )),
+        _ => file_error(file, "read", &error),
+    })?;
     let definition = kvorum_input_formats::yaml::parse(&text)?;
     if !check_only {
         context.client().await?.sagas().define(&definition).await?;

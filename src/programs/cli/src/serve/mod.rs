@@ -10,9 +10,10 @@ use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{CliContext, TlsArgs, check_address, variable};
+use crate::context::{CliContext, TlsArgs, check_address};
 use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
+use crate::settings::{self, variable};
 use crate::version::BuildInfo;
 use kvorum_client::TlsFiles;
 use kvorum_server::{Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart};
@@ -23,6 +24,7 @@ const DEFAULT_LISTEN: &str = "127.0.0.1:7400";
 const DEFAULT_HTTP: &str = "127.0.0.1:7480";
 /// The minimum retention time of the changelog.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
+const MAX_CONFIG_BYTES: usize = 1024 * 1024;
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -64,6 +66,7 @@ the node stops with exit code 3. Restart it, or have a supervisor restart it.";
 pub struct Args {
     /// The data directory. [default: ./kvorum-data]
     #[arg(long, env = "KVORUM_DATA", value_name = "DIR")]
+    #[serde(deserialize_with = "path")]
     data: Option<PathBuf>,
     /// The gRPC address to listen on. Port 0 selects a free port. [default: 127.0.0.1:7400]
     #[arg(long, env = "KVORUM_LISTEN", value_name = "HOST:PORT")]
@@ -115,6 +118,7 @@ pub struct Args {
     rejoin: bool,
     /// Don't rejoin while this file exists.
     #[arg(long, env = "KVORUM_REJOIN_UNLESS", value_name = "FILE")]
+    #[serde(deserialize_with = "path")]
     rejoin_unless: Option<PathBuf>,
     /// The failure domain of the node, such as a datacenter or a rack.
     #[arg(long, env = "KVORUM_ZONE", value_name = "NAME")]
@@ -174,6 +178,7 @@ pub struct Args {
     node_names: Option<Vec<String>>,
     /// The audit log of a node with TLS. [default: audit.log in the data directory]
     #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
+    #[serde(deserialize_with = "path")]
     audit_log: Option<PathBuf>,
     /// An address at which /livez and /readyz need neither TLS nor credentials, and return only a status code.
     #[arg(long, env = "KVORUM_PROBES", value_name = "HOST:PORT")]
@@ -204,10 +209,13 @@ pub struct Args {
     stop_on_stdin_eof: bool,
     // The flags for these three keys are global.
     #[arg(skip)]
+    #[serde(deserialize_with = "path")]
     tls_ca: Option<PathBuf>,
     #[arg(skip)]
+    #[serde(deserialize_with = "path")]
     tls_cert: Option<PathBuf>,
     #[arg(skip)]
+    #[serde(deserialize_with = "path")]
     tls_key: Option<PathBuf>,
 }
 
@@ -267,14 +275,14 @@ impl ServeSettings {
                 .or(file.etcd_prefix)
                 .unwrap_or_default()
                 .into(),
-            etcd_cors: args.etcd_cors.or(file.etcd_cors).unwrap_or_default(),
+            etcd_cors: settings::list(args.etcd_cors.or(file.etcd_cors)),
             etcd_quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
-            node_names: args.node_names.or(file.node_names).unwrap_or_default(),
+            node_names: settings::list(args.node_names.or(file.node_names)),
             etcd_progress_interval: args
                 .etcd_progress_interval
                 .or(file.etcd_progress_interval)
                 .unwrap_or(default.etcd_progress_interval),
-            join: args.join.or(file.join).unwrap_or_default(),
+            join: settings::list(args.join.or(file.join)),
             rejoin: args.rejoin || file.rejoin,
             rejoin_unless: args.rejoin_unless.or(file.rejoin_unless),
             zone: args.zone.or(file.zone).unwrap_or_default(),
@@ -437,6 +445,12 @@ fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration
         .map_err(serde::de::Error::custom)
 }
 
+fn path<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
+    settings::expand_path(PathBuf::deserialize(from)?)
+        .map(Some)
+        .map_err(serde::de::Error::custom)
+}
+
 /// Returns the memory limit, or `None` if the configuration file is invalid, which [`run`] reports, or is a pipe, which
 /// can be read only once.
 pub fn memory_mib(args: &Args) -> Option<u64> {
@@ -450,16 +464,18 @@ pub fn memory_mib(args: &Args) -> Option<u64> {
 }
 
 fn read_file(path: &Path) -> Result<Args> {
-    let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
+    let text = crate::input::read_text(path, MAX_CONFIG_BYTES)
+        .map_err(|error| file_error(path, "read", &error))?;
     toml::from_str(&text).map_err(|error| {
         // toml's own description has several lines.
         let before = error.span().and_then(|span| text.get(..span.start));
         let number = before.unwrap_or_default().matches('\n').count();
+        let line = text.lines().nth(number).unwrap_or_default();
         Error::invalid(format!(
-            "{} is not a valid configuration: line {} (`{}`): {}",
+            "{} is not a valid configuration: line {} (`{line}`){}: {}",
             path.display(),
             number + 1,
-            text.lines().nth(number).unwrap_or_default(),
+            kvorum_input_formats::text::remark(line),
             error.message().trim_end()
         ))
     })

@@ -1,13 +1,12 @@
 //! The options that describe a sink's target.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::{context, input};
+use crate::input::{self, read_secret};
+use crate::settings;
 use kvorum_sinks::{Column, Envelope, Options, Table};
 use kvorum_tls::TlsFiles;
 use kvorum_types::{Error, Result};
-
-const MAX_SECRET_BYTES: usize = 64 * 1024;
 
 #[derive(clap::Args, Debug)]
 pub struct TargetArgs {
@@ -71,8 +70,8 @@ impl TargetArgs {
         let url = self
             .to
             .clone()
-            .or(in_file)
-            .or_else(|| context::variable("KVORUM_TO"));
+            .or(in_file.map(|url| url.trim().to_owned()))
+            .or_else(|| settings::variable("KVORUM_TO"));
         url.ok_or_else(|| {
             Error::invalid("the target's URL is missing: set --to, --to-file or KVORUM_TO")
         })
@@ -86,7 +85,7 @@ impl TargetArgs {
             .map(read_secret)
             .transpose()?;
         Ok(Options {
-            secret: secret.or_else(|| context::variable("KVORUM_TO_SECRET")),
+            secret: secret.or_else(|| settings::secret_variable("KVORUM_TO_SECRET")),
             tls: TlsFiles::from_options(
                 self.to_tls_ca.clone(),
                 self.to_tls_cert.clone(),
@@ -113,18 +112,4 @@ fn parse_table(text: &str, hex: bool) -> Result<Table> {
         name: name.to_owned(),
         keys: input::prefix_range(prefix.as_ref(), hex)?,
     })
-}
-
-fn read_secret(path: &Path) -> Result<String> {
-    let unusable =
-        |reason: String| Error::invalid(format!("can't read {}: {reason}", path.display()));
-    let file = input::open(path).map_err(|error| unusable(error.to_string()))?;
-    let bytes = input::read_limited(file, path, MAX_SECRET_BYTES)?;
-    if bytes.len() > MAX_SECRET_BYTES {
-        return Err(unusable(format!(
-            "the file has more than {MAX_SECRET_BYTES} bytes"
-        )));
-    }
-    let text = str::from_utf8(&bytes).map_err(|error| unusable(error.to_string()))?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -50,7 +50,8 @@ Quote all other values with spaces, quotes or backslashes, as in a shell:
   put note 'two words'
   put note \"it's new\"
   put note ''                    an empty value
-A word with quotes in the middle is an error, because it is unclear whether they belong to the value.
+A word with quotes in the middle is an error, because it is unclear whether they belong to the value. So is \
+an unquoted no-break space, or another invisible character. A script is text: for binary data, use --hex.
 
 Commands see the writes of the lines before them. The transaction is atomic: either all of its writes take \
 effect at one timestamp, or none does. If it conflicts with another transaction, the script is run again, \
@@ -118,16 +119,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>> {
-    let opened = input::open(file).map_err(|error| file_error(file, "open", &error))?;
-    let script = input::read_limited(opened, file, MAX_SCRIPT_BYTES)?;
-    if script.len() > MAX_SCRIPT_BYTES {
-        return Err(Error::invalid(format!(
+fn read(file: &Path) -> Result<String> {
+    input::read_text(file, MAX_SCRIPT_BYTES).map_err(|error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => Error::invalid(format!(
             "the script is larger than {MAX_SCRIPT_BYTES} bytes, the limit for a transaction: split it, or \
              use `kvorum import` to write many records without a transaction"
-        )));
-    }
-    Ok(script)
+        )),
+        _ => file_error(file, "read", &error),
+    })
 }
 
 async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResult>, ScriptError> {

@@ -140,19 +140,18 @@ impl ScanArgs {
 ///
 /// # Errors
 /// `Invalid` for the first invalid line, or if the script has no commands.
-pub fn parse(script: &[u8], hex: bool) -> Result<Vec<Statement>> {
+pub fn parse(script: &str, hex: bool) -> Result<Vec<Statement>> {
     let mut statements = Vec::new();
-    for (number, text) in script.split(|byte| *byte == b'\n').enumerate() {
+    for (number, text) in script.lines().enumerate() {
         let line = number + 1;
         let with_line = |error: Error| Error {
             message: format!("line {line}: {}", error.message),
             ..error
         };
-        let text = text.strip_suffix(b"\r").unwrap_or(text);
         let words = words::split(text).map_err(with_line)?;
         if !words.is_empty() {
             check_value(&words, text).map_err(with_line)?;
-            let command = command(arguments(words), hex).map_err(with_line)?;
+            let command = command(arguments(words), text, hex).map_err(with_line)?;
             statements.push(Statement { line, command });
         }
     }
@@ -166,14 +165,14 @@ pub fn parse(script: &[u8], hex: bool) -> Result<Vec<Statement>> {
 
 /// Rejects a `put` or `expect` without a value or with several words as the value. The error explains how to
 /// quote the value.
-fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
+fn check_value(words: &[Word], text: &str) -> Result<()> {
     let [verb, key, rest @ ..] = words else {
         return Ok(());
     };
-    if !matches!(verb.text.as_slice(), b"put" | b"expect") || is_separator(key) {
+    if !matches!(verb.text.as_str(), "put" | "expect") || is_separator(key) {
         return Ok(());
     }
-    let verb = String::from_utf8_lossy(&verb.text);
+    let verb = &verb.text;
     match rest {
         [] => Err(Error::invalid(format!(
             "{verb} needs KEY VALUE, but the value is missing: write '' for an empty value, and quote a \
@@ -183,7 +182,7 @@ fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
         [first, .., last] if !is_separator(first) => Err(Error::invalid(format!(
             "{verb} needs KEY VALUE, but the value has {} words: {}",
             rest.len(),
-            words::quoting_advice(&text[first.start..last.end])
+            words::quoting_advice(&text[first.span.start..last.span.end])
         ))),
         _ => Ok(()),
     }
@@ -195,7 +194,7 @@ fn arguments(words: Vec<Word>) -> Vec<OsString> {
     let has_options = words::has_options(&words[0].text) || words.iter().any(is_separator);
     let mut arguments: Vec<OsString> = words
         .into_iter()
-        .map(|word| OsString::from_vec(word.text))
+        .map(|word| OsString::from(word.text))
         .collect();
     if !has_options {
         arguments.insert(1, "--".into());
@@ -205,11 +204,11 @@ fn arguments(words: Vec<Word>) -> Vec<OsString> {
 
 /// Whether the word is an unquoted `--`, which ends the options of a command.
 fn is_separator(word: &Word) -> bool {
-    !word.quoted && word.text == b"--"
+    word.text == "--" && word.span.len() == 2
 }
 
-fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
-    let line = ScriptLine::try_parse_from(words).map_err(|error| usage_error(&error))?;
+fn command(words: Vec<OsString>, text: &str, hex: bool) -> Result<Command> {
+    let line = ScriptLine::try_parse_from(words).map_err(|error| usage_error(&error, text))?;
     let parse_key = |key: &OsStr| input::key(key, hex);
     // In a script, `@FILE` and `-` have no special meaning.
     let literal = |value: OsString| input::literal(&value.into_vec(), "value", hex);
@@ -246,7 +245,7 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
 }
 
 /// Converts the first paragraph of clap's error to one line, and adds the list of commands.
-fn usage_error(error: &clap::Error) -> Error {
+fn usage_error(error: &clap::Error, line: &str) -> Error {
     let text = error.render().to_string();
     let lines: Vec<&str> = text
         .lines()
@@ -254,9 +253,10 @@ fn usage_error(error: &clap::Error) -> Error {
         .take_while(|line| !line.is_empty())
         .collect();
     let message = lines.join(" ");
+    let remark = kvorum_input_formats::text::remark(line);
     let message = message.trim_start_matches("error: ");
     Error::invalid(format!(
-        "{message}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
+        "{message}{remark}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
          add-with-ttl and take: see `kvorum txn --help`"
     ))
 }
@@ -267,7 +267,7 @@ mod tests {
     use kvorum_types::ErrorKind;
 
     fn commands(script: &str) -> Vec<(usize, Command)> {
-        let statements = parse(script.as_bytes(), false).expect("a valid script");
+        let statements = parse(script, false).expect("a valid script");
         statements
             .into_iter()
             .map(|statement| (statement.line, statement.command))
@@ -275,7 +275,7 @@ mod tests {
     }
 
     fn assert_invalid(script: &str, parts: &[&str]) {
-        let error = parse(script.as_bytes(), false).expect_err("an invalid script");
+        let error = parse(script, false).expect_err("an invalid script");
         assert_eq!(error.kind, ErrorKind::Invalid);
         for part in parts {
             assert!(
@@ -395,17 +395,12 @@ mod tests {
 
     #[test]
     fn scripts_can_contain_binary_data() {
-        let statements = parse(b"put k 'a\xff b'", false).expect("any bytes");
-        assert_eq!(
-            statements[0].command,
-            Command::Put("k".into(), Bytes::from_static(b"a\xff b"))
-        );
-        let statements = parse(b"put 6b 00ff", true).expect("hexadecimal");
+        let statements = parse("put 6b 00ff", true).expect("hexadecimal");
         assert_eq!(
             statements[0].command,
             Command::Put("k".into(), Bytes::from_static(b"\x00\xff"))
         );
-        assert!(parse(b"put 6b 0", true).is_err());
+        assert!(parse("put 6b 0", true).is_err());
     }
 
     #[test]
@@ -420,5 +415,23 @@ mod tests {
         assert_invalid("add a ten", &["line 1", "ten"]);
         assert_invalid("scan --limit 0", &["line 1", "--limit"]);
         assert_invalid("scan --start b --end a", &["line 1", "reversed"]);
+    }
+
+    #[test]
+    fn pasted_characters_are_named_unless_they_are_quoted() {
+        for (script, name) in [
+            ("add stock\u{a0}5", "no-break space"),
+            ("add stock\u{3000}5", "U+3000"),
+            ("delete \u{200b}key", "U+200B"),
+            ("put k “word”", "curly quote"),
+            ("add stock −5", "minus sign"),
+            ("```sh", "Markdown"),
+        ] {
+            assert_invalid(script, &["line 1", name]);
+        }
+        assert_eq!(
+            commands("put it’s '5\u{a0}kg' # a\u{a0}b"),
+            [(1, Command::Put("it’s".into(), "5\u{a0}kg".into()))]
+        );
     }
 }

@@ -76,9 +76,9 @@ impl EtcdSourceArgs {
                  `etcdctl snapshot save` with --from-etcd-snapshot",
             ));
         }
-        match std::env::var(PASSWORD) {
-            Ok(password) => Ok(Some(AuthenticateRequest { name, password })),
-            Err(_) => Err(Error::invalid(format!(
+        match crate::settings::secret_variable(PASSWORD) {
+            Some(password) => Ok(Some(AuthenticateRequest { name, password })),
+            None => Err(Error::invalid(format!(
                 "--etcd-user needs a password: set {PASSWORD}"
             ))),
         }

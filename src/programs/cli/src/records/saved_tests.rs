@@ -1,0 +1,279 @@
+//! Tests that a file as people save it gives the records of its clean twin, or an error that names the cause.
+
+use std::io::Write;
+
+use clap::Parser;
+use flate2::write::GzEncoder;
+use proptest::prelude::*;
+
+use super::*;
+use kvorum_input_formats::lines::MAX_LINE_BYTES;
+
+const CSV: &str = "id,name\n1,Zoë\n2,Bob\n";
+
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// Returns each record as `KEY=VALUE`, and each error as its message.
+fn read(arguments: &str, content: impl Into<Vec<u8>>) -> Vec<Result<String, String>> {
+    let options = Options::parse_from(["import"].into_iter().chain(arguments.split(' ')));
+    let file = Box::new(io::Cursor::new(content.into()));
+    let describe = |next: Result<ParsedRecord>| {
+        let record = next.map_err(|error| error.message)?;
+        let record = record.map_err(|bad| format!("line {}: {}", bad.line, bad.reason))?;
+        let [key, value] = [&record.key, &record.value].map(|bytes| String::from_utf8_lossy(bytes));
+        Ok(format!("{key}={value}"))
+    };
+    match RecordReader::new(file, &options.source, false) {
+        Ok(records) => records.take(20).map(describe).collect(),
+        Err(error) => vec![Err(error.message)],
+    }
+}
+
+fn records(arguments: &str, content: impl Into<Vec<u8>>) -> Vec<String> {
+    let content = content.into();
+    let records: Result<_, _> = read(arguments, &*content).into_iter().collect();
+    records.unwrap_or_else(|error| panic!("{}: {error}", content.escape_ascii()))
+}
+
+#[track_caller]
+fn assert_error(arguments: &str, content: impl Into<Vec<u8>>, parts: &[&str]) {
+    let found = read(arguments, content);
+    let error = found.iter().find_map(|next| next.as_ref().err());
+    assert!(
+        error.is_some_and(|error| parts.iter().all(|part| error.contains(part))),
+        "{parts:?} in {found:?}"
+    );
+}
+
+fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(content).expect("written");
+    encoder.finish().expect("written")
+}
+
+fn utf_16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(bytes).collect()
+}
+
+#[test]
+fn every_format_can_have_any_line_ends_encoding_and_compression() {
+    for (extension, options, text) in [
+        ("csv", "--key id", CSV),
+        ("tsv", "--key id", "id\tname\n1\tZoë\n2\tBob\n"),
+        ("txt", "--format lines", "Zoë\nBob\n"),
+        ("jsonl", "--key id", "{\"id\":\"ë\"}\n{\"id\":2}\n"),
+        ("json", "--key id", "[\n{\"id\":\n\"ë\"},\n{\"id\":2}\n]\n"),
+    ] {
+        let clean = records(&format!("a.{extension} {options}"), text);
+        assert_eq!(clean.len(), 2);
+        let marked = format!("\u{feff}{text}");
+        let (first, second) = text.as_bytes().split_at(5);
+        for content in [
+            text.replace('\n', "\r").into_bytes(),
+            text.replace('\n', "\r\r\n").into_bytes(),
+            text.replacen('\n', "\r", 1).into_bytes(),
+            text.trim_end().into(),
+            utf_16(&marked, u16::to_be_bytes),
+            gzip(&utf_16(&marked, u16::to_le_bytes)),
+            [gzip(first), gzip(second)].concat(),
+            marked.into_bytes(),
+        ] {
+            assert_eq!(
+                records(&format!("a.{extension}.GZ {options}"), content),
+                clean
+            );
+        }
+
+        let arguments = format!("a.{extension} {options}");
+        assert_error(&arguments, utf_16(text, u16::to_le_bytes), &["UTF-16"]);
+        assert_error(&arguments, b"PK\x03\x04\x14\0", &["spreadsheet"]);
+        assert_error(&arguments, b"\x28\xb5\x2f\xfd\0", &["zstd"]);
+        let packed = gzip(text.as_bytes());
+        assert_error(&arguments, &packed[..packed.len() - 9], &["gzip"]);
+    }
+}
+
+#[test]
+fn the_key_column_identifies_the_header_and_its_separator() {
+    let clean = records("a.csv --key id", CSV);
+    for text in [
+        "id;name\n1;Zoë\n2;Bob\n",
+        "id\tname\n1\tZoë\n2\tBob\n",
+        "\"id\"|\"name\"\n\"1\"|\"Zoë\"\n\"2\"|\"Bob\"\n",
+        "sep=^\r\nid^name\n1^Zoë\n2^Bob\n",
+        "\"People\", as of today\n\nid;name\n1;Zoë\n2;Bob\n",
+        "ID,\n,\nid,name\n1,Zoë\n2,Bob\n",
+        "id, name \n1, \"Zoë\" \n 2\u{a0},\tBob\n",
+        ",id,name,,\n,1,Zoë,,\n,,,,\n  \n,2,Bob\n",
+        "id,name\n1,Zoë,\n2,Bob,\n",
+        "id,name\n1,Zoë\n\u{feff}id,name\n2,Bob\n",
+    ] {
+        assert_eq!(records("a.csv --key id", text), clean, "{text}");
+    }
+    assert_eq!(records("a.csv --key ID", CSV), clean);
+    assert_eq!(
+        records("a.csv --key id", "ID,id\n1,2"),
+        [r#"2={"ID":"1","id":"2"}"#]
+    );
+    assert_eq!(
+        records("a.csv --key id", "id\na;b\n"),
+        [r#"a;b={"id":"a;b"}"#]
+    );
+    assert_eq!(
+        records("a.csv --key id", "\"a\nb\";id\n\" x\";1"),
+        [r#"1={"a\nb":" x","id":"1"}"#]
+    );
+    assert_eq!(records("a.json --key id", r#"{"ID":1}"#), [r#"1={"ID":1}"#]);
+}
+
+#[test]
+fn errors_in_tables_name_their_cause_and_line() {
+    for (content, parts) in [
+        (&b"a;id;b,id,c\n"[..], &["',' or ';'", "--delimiter"][..]),
+        (b"Id,ID\n1,2\n", &["several columns"]),
+        (b"People\ncode;name\n", &["line 2", "code, name"]),
+        (b"\"id,name\n1,Ada\n", &["line 1", "never closed"]),
+        (b"id,Gr\xf6\xdfe\n", &["line 1", "UTF-8"]),
+        (
+            b"id,name\r1,\"a\rb\"\r2,Zo\xeb\r",
+            &["line 4", "column 2", "UTF-8"],
+        ),
+        (b"id,name\n1,\"Ada", &["line 2", "never closed"]),
+        (b"id,name\n1,\"Ada\"\"\n", &["line 2", "never closed"]),
+        (
+            b"id,name\n1,\"a\"b\"\n",
+            &["line 2", "after its closing quote"],
+        ),
+        (b"id,name\n1,Ada\n2,Smith, J\n", &["line 3", "3 fields"]),
+        (b"id,a,b\n1,Ada,\n2,Smith, J,\n", &["line 3", "4 fields"]),
+        (b"id,,\n1,a,b\n", &["line 2", "column 3", "no name"]),
+        (b"```\nid,name\n1,Ada\n```\n", &["line 4", "Markdown"]),
+    ] {
+        assert_error("a.csv --key id", content, parts);
+    }
+}
+
+#[test]
+fn quotes_never_merge_tab_separated_rows_silently() {
+    let text = "id\ttitle\n1\t\"Open song\n2\tPlain\n3\tSingle 12\"\n";
+    assert_error("a.tsv --key id", text, &["line 2", "--quotes literal"]);
+    let literal = records("a.tsv --key id --quotes literal", text);
+    assert_eq!(literal.len(), 3);
+    assert_eq!(literal[0], r#"1={"id":"1","title":"\"Open song"}"#);
+    assert_eq!(records("a.tsv --key id --quotes enclose", text).len(), 1);
+    assert_eq!(
+        records("a.tsv --key id", "id\tt\n1\t\"a\nb\"\n"),
+        [r#"1={"id":"1","t":"a\nb"}"#]
+    );
+    assert_error(
+        "a.tsv --key id",
+        "id\tt\n1\t\"Blue\" songs\n",
+        &["--quotes literal"],
+    );
+}
+
+#[test]
+fn an_unclosed_quote_affects_one_row() {
+    let long = "x".repeat(MAX_LINE_BYTES + 1);
+    let text = format!("id,b\n1,\"Bob\n2,Ann\n3,\"Eve\nx\"\n4,\"Joe\n5,Sue\n{long}\n6,Tom\n");
+    let found = read("a.csv --key id", text);
+    let starts: Vec<&str> = found
+        .iter()
+        .map(|next| match next {
+            Ok(record) => &record[..1],
+            Err(error) => &error[..6],
+        })
+        .collect();
+    assert_eq!(starts, ["line 2", "2", "3", "line 6", "5", "line 8", "6"]);
+}
+
+#[test]
+fn the_lines_of_invalid_rows_are_read_at_most_twice() {
+    // Each line closes a quote and opens another one, wherever the parser starts.
+    let found = read(
+        "a.csv --key id",
+        format!("id,b\n{}", "x\",\"y\n".repeat(1_000)),
+    );
+    assert!(
+        matches!(&found[..], [Err(_), Err(last)] if last.contains("extends to line 1001")),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn columns_can_have_types() {
+    let options = "a.csv --key id --column Amount:number --column paid:bool";
+    assert_eq!(
+        records(options, "id,amount,paid\n007,12.50,TRUE\n8,,no\n"),
+        [
+            r#"007={"amount":12.50,"id":"007","paid":true}"#,
+            r#"8={"amount":null,"id":"8","paid":false}"#
+        ]
+    );
+    assert_error(
+        options,
+        "id,amount,paid\n1,n/a,no\n",
+        &["line 2", "\"n/a\"", "amount"],
+    );
+    assert_error(
+        options,
+        "id;amount;paid\n1;1.200;no\n",
+        &["1200", "--decimal-mark"],
+    );
+    assert_error(options, "id,sum,paid\n", &["unknown column \"Amount\""]);
+    assert_error("a.json --column a:number", "", &["--format csv"]);
+}
+
+#[test]
+fn errors_in_json_name_their_cause_and_line() {
+    for (text, parts) in [
+        ("{\"id\":1,\"a\":NaN}", &["line 1", "NaN"][..]),
+        ("// prices\n{\"id\":1}", &["line 1", "no comments"]),
+        ("{\"id\":1},\n", &["trailing comma"]),
+        ("{\"id\":1,}\n", &["trailing comma"]),
+        ("{'id':1}", &["double quotes"]),
+        ("{\"id\":\u{a0}1}", &["no-break space"]),
+        (
+            "[\r{\r\"id\": 1,\r\"team\": blue\r}\r]",
+            &["line 4", "`blue`"],
+        ),
+        (
+            "[{\"id\":1},\n{\"id\":\"a\n\"}]",
+            &["line 2", "control character"],
+        ),
+        ("[{\"id\":1}\n{\"id\":2}]", &["line 2", "comma is missing"]),
+    ] {
+        assert_error("a.json --key id", text, parts);
+    }
+    let long = format!("[\"{}\"]", "x".repeat(MAX_LINE_BYTES));
+    assert_error("a.json --key id", long, &["limit"]);
+    assert_eq!(
+        records("a.json --key id", "{\"id\":1}\n\u{feff}{\"id\":2}").len(),
+        2
+    );
+}
+
+proptest! {
+    #[test]
+    fn quoted_fields_are_read_back_exactly(
+        fields in prop::collection::vec("[a;,\"\r\n\t ä]{0,4}", 1..5),
+        is_windows in any::<bool>(),
+    ) {
+        let end = if is_windows { csv::Terminator::CRLF } else { csv::Terminator::Any(b'\n') };
+        let mut builder = csv::WriterBuilder::new();
+        builder.delimiter(b';').terminator(end).quote_style(csv::QuoteStyle::Always);
+        let mut writer = builder.from_writer(Vec::new());
+        writer.write_record(["id", "note"]).expect("written");
+        let mut expected = Vec::new();
+        for note in &fields {
+            writer.write_record(["1", note]).expect("written");
+            expected.push(format!("1={}", serde_json::json!({ "id": "1", "note": note })));
+        }
+        let text = writer.into_inner().expect("written");
+        prop_assert_eq!(records("a.csv --key id", text), expected);
+    }
+}

@@ -1,0 +1,131 @@
+//! Finds the header of a CSV file: the first row that has the key column, with any usual delimiter.
+
+use crate::csv::{CsvReader, Dialect};
+use crate::lines::{LineReader, ReadError, ReadResult, bad_line};
+use crate::text::{NOT_UTF_8, remark};
+
+/// The header must begin within this number of lines.
+const MAX_LINES: usize = 50;
+
+pub struct Header {
+    pub line: u64,
+    /// The names of the columns. They can be empty.
+    pub names: Vec<String>,
+    pub dialect: Dialect,
+    /// Whether text above the header was skipped.
+    pub has_title: bool,
+    /// The number of lines from the start of the file to the end of the header.
+    end: usize,
+}
+
+impl Header {
+    /// Returns the column with this name. Case matters only if several names differ in nothing else.
+    pub fn column(&self, name: &str) -> ReadResult<usize> {
+        let exact = self.names.iter().position(|other| other == name);
+        match (exact, &self.similar_columns(name)[..]) {
+            (Some(column), _) | (None, &[column]) => Ok(column),
+            (None, []) => Err(self.error(&format!("unknown column {name:?}"))),
+            _ => Err(self.error(&format!("{name:?} can mean several columns"))),
+        }
+    }
+
+    fn similar_columns(&self, name: &str) -> Vec<usize> {
+        let name = name.trim().to_lowercase();
+        let is_similar = |column: &usize| self.names[*column].trim().to_lowercase() == name;
+        (0..self.names.len()).filter(is_similar).collect()
+    }
+
+    fn is_wide(&self) -> bool {
+        self.names.iter().filter(|name| !name.is_empty()).count() > 1
+    }
+
+    fn error(&self, problem: &str) -> ReadError {
+        let names: String = self.names.join(", ").chars().take(1_000).collect();
+        let reason = format!("{problem}. The columns are: {names}{}", remark(&names));
+        bad_line(self.line, reason)
+    }
+}
+
+/// Reads up to the end of the header. Of the possible `dialects`, the first is the default for a single column.
+pub fn find(input: &mut LineReader, key: Option<&str>, dialects: &[Dialect]) -> ReadResult<Header> {
+    let mut readers: Vec<_> = dialects.iter().copied().map(CsvReader::new).collect();
+    let missing = match key {
+        None => "a CSV file needs --key COLUMN, the column with the key".to_owned(),
+        Some(key) => format!(
+            "none of the first {MAX_LINES} lines has the column {key:?}: correct --key, or set the separator with --delimiter"
+        ),
+    };
+    let has_key = |row: &Header| key.is_some_and(|key| !row.similar_columns(key).is_empty());
+    // The errors for the first row with several columns, and for the first row at all.
+    let (mut wide_error, mut first_error) = (None, None);
+    let mut found: Option<Header> = None;
+    for index in 0..MAX_LINES {
+        let (mut rows, mut invalid) = (Vec::new(), None);
+        for reader in &mut readers {
+            match reader.peek(input, index) {
+                Ok(row) => rows.extend(row.map(|row| {
+                    Header {
+                        line: row.line,
+                        names: row
+                            .fields
+                            .iter()
+                            .map(|name| String::from_utf8_lossy(name).into())
+                            .collect(),
+                        dialect: reader.dialect,
+                        has_title: first_error.is_some(),
+                        end: index + reader.line_count,
+                    }
+                })),
+                Err(error @ ReadError::File(_)) => return Err(error),
+                Err(error) => invalid = invalid.or(Some(error)),
+            }
+        }
+        if rows.iter().any(|row| row.names.concat().is_empty()) {
+            continue;
+        }
+        rows.sort_by_key(|row| !row.is_wide());
+        let wide = rows.first().filter(|row| row.is_wide());
+        wide_error = wide_error
+            .or(wide.map(|row| row.error(&missing)))
+            .or(invalid);
+        first_error = first_error.or(rows.first().map(|row| row.error(&missing)));
+
+        let mut matches = rows.into_iter().filter(has_key);
+        match (matches.next(), matches.next()) {
+            (Some(first), Some(second)) if second.is_wide() => {
+                let [one, other] = [&first, &second].map(|row| char::from(row.dialect.delimiter));
+                let reason = format!("the separator can be {one:?} or {other:?}: set --delimiter");
+                return Err(bad_line(first.line, reason));
+            }
+            // A row with only the name of the key column is a title if the next row has this name, too, and others.
+            (Some(row), _) if row.is_wide() || found.is_none() => found = Some(row),
+            _ if found.is_some() => break,
+            _ => {}
+        }
+        if found.as_ref().is_some_and(Header::is_wide) {
+            break;
+        }
+    }
+
+    let empty = || bad_line(1, "the file is empty, but a CSV file needs a header");
+    let header = found.ok_or_else(|| wide_error.or(first_error).unwrap_or_else(empty))?;
+    if header.names.concat().contains(char::REPLACEMENT_CHARACTER) {
+        return Err(bad_line(header.line, format!("the header {NOT_UTF_8}")));
+    }
+    input.advance(header.end);
+    Ok(header)
+}
+
+/// Consumes a first line such as `sep=;`, from which Excel reads the delimiter, and returns the delimiter.
+pub fn declared_delimiter(input: &mut LineReader) -> ReadResult<Option<u8>> {
+    if let Some(Ok(first)) = input.peek(0)?
+        && let [b's', b'e', b'p', b'=', delimiter, ..]
+        | [b'"', b's', b'e', b'p', b'=', delimiter, b'"', ..] =
+            first.text().to_ascii_lowercase()[..]
+        && (delimiter == b'\t' || delimiter.is_ascii_punctuation())
+    {
+        input.advance(1);
+        return Ok(Some(delimiter));
+    }
+    Ok(None)
+}
