@@ -26,3 +26,11 @@ pub mod nemesis;
 pub mod report;
 pub mod run;
 pub mod workload;
+
+/// Reads a text file of at most 1 GiB, with any line ends.
+fn read_text(path: &std::path::Path) -> hosts::Result<String> {
+    use hosts::IoContext;
+    std::fs::File::open(path)
+        .and_then(|file| kvorum_input_formats::text::read(Box::new(file), 1 << 30))
+        .context(|| format!("read {}", path.display()))
+}

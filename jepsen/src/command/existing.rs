@@ -195,7 +195,10 @@ impl ExistingArgs {
 
     /// Secrets come only from the environment, because other users can see the arguments of a process.
     fn credentials(&self) -> Result<Option<Credentials>> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let variable = |name| {
+            let value = std::env::var(name).unwrap_or_default();
+            Some(value.trim_end_matches(['\r', '\n']).to_owned()).filter(|value| !value.is_empty())
+        };
         let Some(user) = self.user.clone() else {
             return Ok(variable("KVORUM_TOKEN").map(Credentials::Token));
         };

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anstream::{eprintln, println};
-use clap::{Parser, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
 use comfy_table::{Table, presets};
 use kvorum_jepsen::check::Validity;
 use kvorum_jepsen::hosts::{self, Capabilities, HarnessError, IoContext, Result};
@@ -148,7 +148,13 @@ enum ResultFormat {
 }
 
 pub fn main() -> ExitCode {
-    let args = Args::parse();
+    // An empty variable counts as not set.
+    let command =
+        Args::command().mut_args(|argument| match argument.get_env().map(std::env::var) {
+            Some(Ok(value)) if value.trim().is_empty() => argument.env(None),
+            _ => argument,
+        });
+    let args = Args::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

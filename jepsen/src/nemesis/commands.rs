@@ -11,7 +11,7 @@
 //! One fault is active at a time. Once `start` has been run, `undo` is run too, even if `start` has failed or the run
 //! was interrupted.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{InjectedFault, Nemesis};
 use crate::history::Recorder;
-use crate::hosts::{HarnessError, IoContext, Result};
+use crate::hosts::{HarnessError, Result};
 
 /// The time without faults before each fault.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -66,7 +66,7 @@ fn default_timeout_seconds() -> u64 {
 impl CommandFault {
     /// Reads a file with at least one fault.
     pub fn read_file(path: &Path) -> Result<Vec<Self>> {
-        let text = fs::read_to_string(path).context(|| format!("read {}", path.display()))?;
+        let text = crate::read_text(path)?;
         Self::parse(&text).map_err(|why| {
             HarnessError::Other(format!(
                 "{} is invalid, so nothing was run: {}\nEach [[fault]] needs a name, and the commands start and undo.",
@@ -264,7 +264,7 @@ mod tests {
         );
         let log = tempfile::NamedTempFile::new().unwrap();
         let output = || -> Vec<String> {
-            let text = fs::read_to_string(log.path()).unwrap();
+            let text = std::fs::read_to_string(log.path()).unwrap();
             text.lines()
                 .filter(|line| !line.starts_with('['))
                 .map(str::to_owned)

@@ -1,12 +1,17 @@
 //! Checks histories, including those of earlier runs.
 
 use std::fs;
+use std::io::Read;
 use std::path::Path;
+
+use kvorum_input_formats::text;
+use serde::de::IgnoredAny;
 
 use super::write;
 use crate::check::{self, CheckResult, Validity};
 use crate::history::{History, Recorder, jsonl, knossos};
-use crate::hosts::{HarnessError, Result};
+use crate::hosts::{HarnessError, IoContext, Result};
+use crate::read_text;
 use crate::report::{FORMAT, RunResults, latencies};
 use crate::workload::WorkloadKind;
 
@@ -49,10 +54,7 @@ pub(super) async fn needs_more_work(workload: WorkloadKind, recorder: &Recorder)
 /// Returns an error if the directory does not contain the results of a run.
 pub fn check_again(directory: &Path) -> Result<RunResults> {
     let path = directory.join("results.json");
-    let text = fs::read_to_string(&path).map_err(|source| HarnessError::Io {
-        what: format!("read {}", path.display()),
-        source,
-    })?;
+    let text = read_text(&path)?;
     let results: Result<RunResults, _> = serde_json::from_str(&text);
     let mut results = results.map_err(|error| {
         HarnessError::Other(format!(
@@ -76,15 +78,20 @@ pub fn check_again(directory: &Path) -> Result<RunResults> {
 /// Returns an error if there is no history or it is invalid.
 pub fn read(directory: &Path) -> Result<History> {
     let path = directory.join("history.jsonl");
-    let text = fs::read(&path).map_err(|source| HarnessError::Io {
-        what: format!("read {}", path.display()),
-        source,
-    })?;
-    let complete_len = text
-        .iter()
-        .rposition(|byte| *byte == b'\n')
-        .map_or(0, |end| end + 1);
-    jsonl::read(&text[..complete_len])
+    let mut bytes = Vec::new();
+    fs::File::open(&path)
+        .and_then(|file| text::decode(Box::new(file))?.read_to_end(&mut bytes))
+        .context(|| format!("read {}", path.display()))?;
+    let last_line = bytes
+        .rsplit(|byte| matches!(byte, b'\n' | b'\r'))
+        .next()
+        .unwrap_or_default();
+    if serde_json::from_slice::<IgnoredAny>(last_line).is_err_and(|error| error.is_eof()) {
+        bytes.truncate(bytes.len() - last_line.len());
+    }
+    let text = String::from_utf8(bytes)
+        .map_err(|_| HarnessError::Other(format!("{} {}", path.display(), text::NOT_UTF_8)))?;
+    jsonl::read(text::unify_line_ends(&text).as_bytes())
         .map_err(|error| HarnessError::Other(format!("{}: {error}", path.display())))
 }
 
@@ -160,6 +167,25 @@ mod tests {
         assert_eq!(results.verdict.anomalies[0].name, "unwritten-value");
         assert!(home.path().join("report.html").exists());
         assert!(home.path().join("registers.edn").exists());
+    }
+
+    #[test]
+    fn no_operation_of_a_saved_history_is_dropped() {
+        let home = tempfile::tempdir().unwrap();
+        let lines = [
+            r#"{"process":1,"type":"invoke","f":"read","key":"r","value":null}"#,
+            r#"{"process":1,"type":"ok","f":"read","key":"r","value":7}"#,
+        ];
+        let marked = format!("\u{feff}{}\r\n", lines.join("\r\n"));
+        for content in [
+            lines.join("\n").into_bytes(),
+            (lines.join("\r") + "\r").into_bytes(),
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.into_bytes(),
+        ] {
+            fs::write(home.path().join("history.jsonl"), content).unwrap();
+            assert_eq!(read(home.path()).unwrap().ops().len(), 2);
+        }
     }
 
     #[tokio::test]
