@@ -18,7 +18,8 @@ use kvorum_types::{Error, Result};
 
 const MIB: usize = 1024 * 1024;
 const MIN_MEMORY_MIB: u64 = 384;
-/// With less memory, a user's share is not enough for the largest transaction.
+/// With less memory, a user's share is not enough for the largest transaction. So the default is lower only if the
+/// machine or the cgroup is too small.
 const MIN_DEFAULT_MIB: u64 = 512;
 /// No machine has more. The limit keeps all computations from overflowing.
 const MAX_MEMORY_MIB: u64 = 1 << 30;
@@ -95,9 +96,11 @@ fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
     };
     let default_mib = match cgroup_mib(&read) {
         Some(cgroup_mib) if cgroup_mib < machine_mib => cgroup_mib / 4 * 3,
-        _ => machine_mib / 4,
+        _ => (machine_mib / 4)
+            .max(MIN_DEFAULT_MIB)
+            .min(machine_mib / 4 * 3),
     };
-    default_mib.max(MIN_DEFAULT_MIB)
+    default_mib.max(MIN_MEMORY_MIB)
 }
 
 fn machine_mib(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
@@ -115,19 +118,21 @@ fn cgroup_mib(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     for line in read(Path::new("/proc/self/cgroup"))?.lines() {
         // A line has the form `ID:CONTROLLER:GROUP`. Version 2 of cgroups names no controller.
         let fields: Vec<_> = line.splitn(3, ':').collect();
-        let (root, file, group) = match fields[..] {
-            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+        let (root, files, group): (_, &[&str], _) = match fields[..] {
+            // Above `memory.high`, which is systemd's `MemoryHigh`, the kernel throttles the process.
+            [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group),
             _ => continue,
         };
 
         // The limits of all ancestors apply, too.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let path = Path::new(root).join(group).join(file);
-            if let Some(text) = read(&path)
-                && let Ok(limit_bytes) = text.trim().parse::<u64>()
-            {
-                limits_mib.push(limit_bytes >> 20);
+            for file in files {
+                if let Some(text) = read(&Path::new(root).join(group).join(file))
+                    && let Ok(limit_bytes) = text.trim().parse::<u64>()
+                {
+                    limits_mib.push(limit_bytes >> 20);
+                }
             }
         }
     }
@@ -153,7 +158,7 @@ mod tests {
     #[test]
     fn the_default_depends_on_the_machine_and_the_cgroup() {
         let default = |files: &[(&str, &str)]| {
-            let files = [&[("/proc/meminfo", "MemTotal:  16777216 kB\n")], files].concat();
+            let files = [files, &[("/proc/meminfo", "MemTotal:  16777216 kB\n")]].concat();
             default_mib(|path| {
                 files
                     .iter()
@@ -177,6 +182,16 @@ mod tests {
             ("/proc/self/cgroup", "4:memory:/a\n"),
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000"),
         ];
-        assert_eq!(default(&v1), MIN_DEFAULT_MIB);
+        assert_eq!(default(&v1), MIN_MEMORY_MIB);
+
+        let high = ("/sys/fs/cgroup/a/memory.high", "1073741824\n");
+        let max = |limit_bytes| ("/sys/fs/cgroup/a/b/memory.max", limit_bytes);
+        assert_eq!(default(&[v2, high, unlimited]), 768);
+        assert_eq!(default(&[v2, high, max("2147483648\n")]), 768);
+        assert_eq!(default(&[v2, high, max("536870912\n")]), 384);
+
+        let machine = |total| default(&[("/proc/meminfo", total)]);
+        assert_eq!(machine("MemTotal: 1048576 kB\n"), MIN_DEFAULT_MIB);
+        assert_eq!(machine("MemTotal: 524288 kB\n"), 384);
     }
 }
