@@ -1,6 +1,7 @@
-//! Tests deadlines and compression on every port.
+//! Tests deadlines, cancellation and compression on every port.
 
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -11,6 +12,7 @@ use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_etcd::pb;
 use kvorum_gateway::frame;
+use kvorum_launcher::Signal;
 use kvorum_protocol::v1;
 use kvorum_temporal_server::api::{self, service as rpc};
 use prost::Message;
@@ -176,6 +178,40 @@ async fn every_port_ends_a_call_at_its_deadline() {
             code == StatusCode::GATEWAY_TIMEOUT && data.starts_with(b"the deadline"),
             "{path}: {data:?}"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_are_cancelled_during_a_stall_leave_their_connection_open() {
+    let cluster = start().await;
+    let node = &cluster.nodes[0];
+    for addr in [&node.grpc, &node.etcd, &node.temporal] {
+        let socket = TokioIo::new(TcpStream::connect(addr).await.expect("connected"));
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), socket)
+            .await
+            .expect("a handshake");
+        tokio::spawn(connection);
+        let call = || {
+            let request = Request::post(format!("http://{addr}/grpc.health.v1.Health/Check"))
+                .header(GRPC.0, GRPC.1)
+                .body(Full::new(frame(&[])));
+            sender.clone().send_request(request.expect("a request"))
+        };
+        call().await.expect("a response");
+
+        // Together, the rounds have more calls than may run at once on kvorum's own port.
+        node.signal(Signal::STOP);
+        let patient = call();
+        for _ in 0..3 {
+            let impatient = Vec::from_iter((0..500).map(|_| call()));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            drop(impatient);
+        }
+        let last = call();
+        node.signal(Signal::CONT);
+        let responses = tokio::time::timeout(TIMEOUT, async { tokio::try_join!(patient, last) });
+        responses.await.expect("the calls end").expect(addr);
+        call().await.expect(addr);
     }
 }
 

@@ -25,6 +25,9 @@ use kvorum_tls::{Acceptor, HttpVersion};
 /// The default for [`PortSettings::stream_window_bytes`].
 pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const MAX_HEADERS_BYTES: u32 = 16 * 1024;
+/// h2 closes a connection if too many calls are cancelled before the node has accepted them. Clients cancel each call
+/// whose deadline passes, so a short stall of the node is enough. A port tolerates this many, or as many as may run at once.
+const MIN_CANCELLED_STREAMS: u32 = 4096;
 
 #[derive(Clone)]
 pub struct PortSettings {
@@ -70,6 +73,7 @@ impl PortSettings {
             .timer(TokioTimer::new())
             .auto_date_header(false)
             .max_concurrent_streams(self.max_streams)
+            .max_pending_accept_reset_streams(self.max_streams.max(MIN_CANCELLED_STREAMS) as usize)
             .keep_alive_interval(self.keep_alive)
             .keep_alive_timeout(self.keep_alive)
             .max_header_list_size(MAX_HEADERS_BYTES)
