@@ -1,7 +1,9 @@
 //! Tests backups of running clusters, and their restore into other clusters.
 
 mod checks;
+mod mock_bucket;
 mod offline;
+mod providers;
 mod s3;
 mod storage;
 

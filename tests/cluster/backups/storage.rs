@@ -10,6 +10,7 @@ use kvorum_types::ClusterVersion;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use super::mock_bucket::MockBucket;
 use super::s3::S3Server;
 use crate::security::success;
 use crate::support::{TIMEOUT, kvorum};
@@ -46,6 +47,8 @@ pub(crate) use test_each_storage;
 pub struct Backups {
     dir: tempfile::TempDir,
     pub s3: Option<S3Server>,
+    /// The location in object storage, and the variables with which `kvorum` reaches it.
+    bucket: Option<(&'static str, Vec<(&'static str, String)>)>,
 }
 
 impl Backups {
@@ -53,6 +56,7 @@ impl Backups {
         let backups = Self {
             dir: tempfile::tempdir().expect("a directory"),
             s3: None,
+            bucket: None,
         };
         success(
             kvorum()
@@ -64,8 +68,18 @@ impl Backups {
     }
 
     pub async fn in_s3(has_versions: bool) -> Self {
+        let server = S3Server::start(has_versions).await;
         Self {
-            s3: Some(S3Server::start(has_versions).await),
+            bucket: Some(("s3://bucket/backups", server.environment().into())),
+            s3: Some(server),
+            ..Self::new()
+        }
+    }
+
+    /// Only commands use this location. To reach its files, use the mock.
+    pub(super) fn in_mock(bucket: &MockBucket) -> Self {
+        Self {
+            bucket: Some((bucket.location(), bucket.environment())),
             ..Self::new()
         }
     }
@@ -79,12 +93,10 @@ impl Backups {
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
-        let location = self
-            .s3
-            .as_ref()
-            .map_or(self.directory().display().to_string(), |_| {
-                "s3://bucket/backups".into()
-            });
+        let (location, variables) = match &self.bucket {
+            Some((location, variables)) => ((*location).to_owned(), variables.clone()),
+            None => (self.directory().display().to_string(), Vec::new()),
+        };
         let own = [
             ("KVORUM_BACKUP_LOCATION", location),
             (
@@ -92,9 +104,7 @@ impl Backups {
                 self.key_file().display().to_string(),
             ),
         ];
-        own.into_iter()
-            .chain(self.s3.iter().flat_map(S3Server::environment))
-            .collect()
+        own.into_iter().chain(variables).collect()
     }
 
     /// Runs a runbook, or one of its sections, with this location.
@@ -112,7 +122,15 @@ impl Backups {
 
     /// Turns `command` into `kvorum backup` with these arguments, which are separated by spaces.
     pub fn command(&self, mut command: Command, arguments: &str) -> Command {
+        // The developer's own settings must not lead a test to a real cloud.
+        for (name, _) in std::env::vars_os() {
+            let is_cloud = |prefix| name.to_string_lossy().starts_with(prefix);
+            if ["AWS_", "GOOGLE_", "AZURE_"].into_iter().any(is_cloud) {
+                command.env_remove(name);
+            }
+        }
         command
+            .env("NO_PROXY", "127.0.0.1")
             .envs(self.environment())
             .args(["--output", "json", "backup"])
             .args(arguments.split(' '));

@@ -213,7 +213,7 @@ async fn no_backup_builds_on_writes_that_a_rolled_back_disk_has_lost() {
 }
 
 /// Waits until the metrics, the console and `kvorum status` all show this age of the last backup.
-pub(super) async fn wait_for_backup_age(cluster: &Cluster, days: Option<u64>) {
+pub(crate) async fn wait_for_backup_age(cluster: &Cluster, days: Option<u64>) {
     let node = &cluster.nodes[0];
     eventually("the age of the last backup is shown", async || {
         let (_, status) = command(node, &["status", "--output", "json"]).await;

@@ -2,7 +2,7 @@
 
 mod addresses;
 mod alerts;
-mod backups;
+pub(crate) mod backups;
 mod blocking_calls;
 mod clocks;
 mod copies;

@@ -1,12 +1,12 @@
 //! The backups in a location: listing them, and choosing those for a restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{StreamExt, TryStreamExt};
 
-use crate::location::{BackupLocation, ManifestFile, PROGRESS};
-use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, parse_id};
+use crate::location::{BackupLocation, ManifestFile, is_archived};
+use kvorum_backup_format::manifest::{BackupKind, Manifest, parse_id};
 use kvorum_types::{Error, Result, Timestamp};
 
 const MANIFESTS_AT_A_TIME: usize = 16;
@@ -20,6 +20,8 @@ pub enum BackupState {
     Incomplete(Option<Manifest>),
     /// The manifest is damaged, or can't be decrypted.
     Unreadable(Error),
+    /// The manifest is in a storage class from which it can't be read directly.
+    Archived(Error),
 }
 
 /// A backup in a location.
@@ -40,7 +42,8 @@ impl BackupEntry {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the backup is incomplete. The error of an [unreadable](BackupState::Unreadable) manifest.
+    /// `Corrupt` if the backup is incomplete. The error of an [unreadable](BackupState::Unreadable) or
+    /// [archived](BackupState::Archived) manifest.
     pub fn manifest(&self) -> Result<&Manifest> {
         match &self.state {
             BackupState::Complete(manifest) => Ok(manifest),
@@ -48,7 +51,7 @@ impl BackupEntry {
                 "backup {} is incomplete: it is still being created, it was interrupted, or its manifest was deleted",
                 self.id
             ))),
-            BackupState::Unreadable(error) => Err(error.clone()),
+            BackupState::Unreadable(error) | BackupState::Archived(error) => Err(error.clone()),
         }
     }
 }
@@ -59,7 +62,15 @@ impl BackupEntry {
 ///
 /// `Denied` or `Invalid` if the credentials or the settings of the storage are wrong. `Unavailable` if it fails.
 pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
-    Ok(read_catalogue(location).await?.entries)
+    list_again(location, &[]).await
+}
+
+/// Like [`list`], but doesn't read the manifests again that were complete or archived in `earlier`, a recent result.
+pub(crate) async fn list_again(
+    location: &BackupLocation,
+    earlier: &[BackupEntry],
+) -> Result<Vec<BackupEntry>> {
+    Ok(read_catalogue(location, earlier).await?.entries)
 }
 
 /// A backup whose manifest file only says "discarded". This marker keeps stalled commands from finishing the backup.
@@ -75,7 +86,10 @@ pub(crate) struct Catalogue {
     pub discarded: Vec<DiscardedBackup>,
 }
 
-pub(crate) async fn read_catalogue(location: &BackupLocation) -> Result<Catalogue> {
+pub(crate) async fn read_catalogue(
+    location: &BackupLocation,
+    earlier: &[BackupEntry],
+) -> Result<Catalogue> {
     let mut backups = Vec::new();
     for id in location.directories().await? {
         if let Some((ts, kind)) = parse_id(&id) {
@@ -89,9 +103,10 @@ pub(crate) async fn read_catalogue(location: &BackupLocation) -> Result<Catalogu
     }
     backups.sort_by_key(|backup| (backup.ts, backup.kind));
 
+    let earlier = BTreeMap::from_iter(earlier.iter().map(|entry| (&entry.id, &entry.state)));
     let reads = backups
         .iter()
-        .map(|backup| read_directory(location, &backup.id));
+        .map(|backup| read_directory(location, &backup.id, earlier.get(&backup.id).copied()));
     let contents: Vec<DirectoryContent> = futures::stream::iter(Vec::from_iter(reads))
         .buffered(MANIFESTS_AT_A_TIME)
         .try_collect()
@@ -120,28 +135,39 @@ enum DirectoryContent {
     Empty,
 }
 
-async fn read_directory(location: &BackupLocation, id: &str) -> Result<DirectoryContent> {
-    let state = match location.read_manifest(id, MANIFEST).await? {
+async fn read_directory(
+    location: &BackupLocation,
+    id: &str,
+    earlier: Option<&BackupState>,
+) -> Result<DirectoryContent> {
+    if let Some(state @ (BackupState::Complete(_) | BackupState::Archived(_))) = earlier {
+        return Ok(DirectoryContent::Backup(state.clone()));
+    }
+    let state = match location.read_manifest(id).await? {
         Ok(ManifestFile::Present(manifest)) => BackupState::Complete(manifest),
         Ok(ManifestFile::Discarded) => return Ok(DirectoryContent::Discarded),
         Ok(ManifestFile::Missing) => {
-            if location.file_names(id).await?.is_empty() {
+            let names = location.file_names(id).await?;
+            if names.is_empty() {
                 return Ok(DirectoryContent::Empty);
             }
-            unfinished_state(location, id).await?
+            match location.read_progress(id, &names).await? {
+                Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
+                Ok(_) => BackupState::Incomplete(None),
+                Err(problem) => state_with_problem(problem),
+            }
         }
-        Err(error) => BackupState::Unreadable(error),
+        Err(problem) => state_with_problem(problem),
     };
     Ok(DirectoryContent::Backup(state))
 }
 
-/// Returns the state of a backup that has files, but no manifest.
-async fn unfinished_state(location: &BackupLocation, id: &str) -> Result<BackupState> {
-    Ok(match location.read_manifest(id, PROGRESS).await? {
-        Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
-        Ok(_) => BackupState::Incomplete(None),
-        Err(error) => BackupState::Unreadable(error),
-    })
+fn state_with_problem(problem: Error) -> BackupState {
+    if is_archived(&problem) {
+        BackupState::Archived(problem)
+    } else {
+        BackupState::Unreadable(problem)
+    }
 }
 
 /// Returns a backup and those on which it depends, starting with the full backup.

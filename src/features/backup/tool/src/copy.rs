@@ -15,7 +15,7 @@
 //!
 //! The *progress* is the manifest of the unfinished backup. It lists the files that have been written, and the *rest* of
 //! each part: the range of keys that are not in a file yet. During the first phase, it has the timestamp that the
-//! stream has reached instead.
+//! stream has reached instead. Each stored progress is a new file.
 //!
 //! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
 //! limited to a share of the backup. It also loses the files of a large deletion whose changes are not all copied yet.

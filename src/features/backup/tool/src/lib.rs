@@ -5,8 +5,8 @@
 //! ```text
 //! 0256660324020224-full/
 //!     5d41402abc4b2a76.data     rows; the name is random
-//!     progress                  the files so far, and where to continue; deleted at the end
-//!     manifest                  all files with their checksums; written last, and only once
+//!     progress-0000000001-9f…   the files so far, and where to continue; deleted at the end, if the storage allows it
+//!     manifest                  all files with their checksums; written last
 //! 0256664010420224-incremental/
 //! ```
 //!
@@ -23,6 +23,7 @@ mod target;
 
 mod directory;
 mod location;
+mod object_storage;
 
 mod catalogue;
 
@@ -51,7 +52,7 @@ pub use restore::{RestoreReport, restore};
 pub use restore_record::RestoreOptions;
 pub use schedule::{ScheduleOptions, create_scheduled};
 pub use source::BackupSource;
-pub use verify::{BackupProblem, verify};
+pub use verify::{BackupProblem, VerifyReport, verify};
 
 /// The default for the number of key ranges that a backup or a restore copies at the same time.
 pub const DEFAULT_PARALLELISM: usize = 4;

@@ -3,27 +3,32 @@
 //! Several commands may work on the same backup. The first one that creates the file `manifest` decides its fate, with
 //! a conditional write. The file either describes the complete backup, or marks it as discarded. Files are deleted only
 //! after this decision.
+//!
+//! No file is ever replaced, and only pruning depends on deletions. Immutable buckets refuse both, credentials often lack
+//! the permission to delete, and Google allows only one write per second to the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode};
-use url::Url;
 
 use crate::directory::BackupDirectory;
-use crate::storage_error::{is_missing_file, storage_error};
+use crate::object_storage;
+use crate::storage_error::{is_archived_file, is_missing_file, storage_error};
 use kvorum_backup_format::archive::ArchiveReader;
 use kvorum_backup_format::envelope::{EncryptionKey, damaged, seal, unseal};
 use kvorum_backup_format::manifest::{DataFile, DataFileBuilder, MANIFEST, Manifest, Section};
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, ErrorKind, Result};
 
-/// The name of the file with the manifest of an unfinished backup, which says where to continue.
-pub(crate) const PROGRESS: &str = "progress";
+/// The beginning of the names of the files with the manifest of an unfinished backup, which says where to continue. The
+/// last name has the most data files.
+const PROGRESS: &str = "progress";
 /// The content of the manifest of a discarded backup.
 const DISCARDED: &[u8] = b"discarded";
 
@@ -31,7 +36,12 @@ const DISCARDED: &[u8] = b"discarded";
 /// of the storage, and the inner one is a problem of the file itself, such as damage or a wrong key.
 pub(crate) type FileContent<T> = Result<T>;
 
-/// What the file [`MANIFEST`] or [`PROGRESS`] says.
+/// Whether the problem of a [`FileContent`] is that the file is archived. Other problems are `Corrupt` or `Denied`.
+pub(crate) fn is_archived(problem: &Error) -> bool {
+    problem.kind == ErrorKind::Invalid
+}
+
+/// What the file [`MANIFEST`] or a progress file says.
 pub(crate) enum ManifestFile {
     Missing,
     Discarded,
@@ -54,7 +64,7 @@ pub struct BackupLocation {
 
 impl BackupLocation {
     /// Opens a directory, or a URL such as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`. The
-    /// credentials come from the usual environment variables of these services. With `create`, a missing directory is
+    /// credentials come from the usual environment variables of these services, and a URL can have `?endpoint=`. With `create`, a missing directory is
     /// created, and only its owner can read it. Without `create`, the location can also be a file from
     /// `etcdctl snapshot save`.
     ///
@@ -91,18 +101,9 @@ impl BackupLocation {
             });
         }
 
-        let url = Url::parse(location).map_err(|error| unusable(&error))?;
-        if !["s3", "gs", "az"].contains(&url.scheme()) {
-            return Err(unusable(
-                &"expected a directory, or a URL that begins with s3://, gs:// or az://",
-            ));
-        }
-        // The HTTP client needs a default crypto provider for TLS. Installing one fails only if the process already has one.
-        let _ = Arc::unwrap_or_clone(kvorum_tls::provider()).install_default();
-        let (store, root) = object_store::parse_url_opts(&url, storage_options())
-            .map_err(|error| unusable(&error))?;
+        let (store, root) = object_storage::open(location).map_err(|error| unusable(&error))?;
         Ok(Self {
-            medium: BackupMedium::Store(store.into()),
+            medium: BackupMedium::Store(store),
             root,
             directory: None,
             key,
@@ -156,16 +157,21 @@ impl BackupLocation {
             .collect())
     }
 
-    async fn get(&self, id: &str, name: &str) -> Result<Option<Bytes>> {
+    /// Returns the content of a file, or `None` if it is missing. The message of an inner error lacks the file's name.
+    async fn get(&self, id: &str, name: &str) -> Result<FileContent<Option<Bytes>>> {
         let store = match &self.medium {
             BackupMedium::Store(store) => store,
-            BackupMedium::Archive(archive) => return archive.get(name).map_err(about(id, name)),
+            BackupMedium::Archive(archive) => {
+                return archive.get(name).map(Ok).map_err(about(id, name));
+            }
         };
         match async { store.get(&self.path(id, name)).await?.bytes().await }.await {
-            Err(error) if is_missing_file(&error) => Ok(None),
-            read => read
-                .map(Some)
-                .map_err(storage_error(&format!("read {id}/{name}"))),
+            Ok(content) => Ok(Ok(Some(content))),
+            Err(error) if is_missing_file(&error) => Ok(Ok(None)),
+            Err(error) if is_archived_file(&error) => Ok(Err(Error::invalid(
+                "is archived: restore or rehydrate the files of its backup with the tools of the storage, and repeat the command",
+            ))),
+            Err(error) => Err(storage_error(&format!("read {id}/{name}"))(error)),
         }
     }
 
@@ -178,12 +184,20 @@ impl BackupLocation {
         run_blocking("creating a directory", move || directory.prepare(&id)).await
     }
 
+    /// Writes a file whose name is random.
     async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<()> {
         self.prepare_write(id).await?;
-        let written = self.store()?.put(&self.path(id, name), file.into()).await;
-        written
-            .map(drop)
-            .map_err(storage_error(&format!("write {id}/{name}")))
+        let (store, path) = (self.store()?, self.path(id, name));
+        let Err(error) = store.put(&path, file.into()).await else {
+            return Ok(());
+        };
+
+        // If a response is lost, the library sends the file again, and the storage may refuse to replace it.
+        let error = storage_error(&format!("write {id}/{name}"))(error);
+        if error.kind == ErrorKind::Denied && store.head(&path).await.is_ok() {
+            return Ok(());
+        }
+        Err(error)
     }
 
     /// Returns the names of a backup's files.
@@ -204,18 +218,29 @@ impl BackupLocation {
             .collect())
     }
 
-    /// Reads the file [`MANIFEST`] or [`PROGRESS`] of a backup.
-    pub(crate) async fn read_manifest(
+    /// Reads the file [`MANIFEST`] of a backup.
+    pub(crate) async fn read_manifest(&self, id: &str) -> Result<FileContent<ManifestFile>> {
+        self.read_manifest_from(id, MANIFEST).await
+    }
+
+    /// Reads the most advanced progress among the files `names` of a backup.
+    pub(crate) async fn read_progress(
         &self,
         id: &str,
-        name: &str,
+        names: &BTreeSet<String>,
     ) -> Result<FileContent<ManifestFile>> {
-        let Some(file) = self.get(id, name).await? else {
-            return Ok(Ok(ManifestFile::Missing));
-        };
-        Ok(self
-            .unseal_manifest(id, name, file)
-            .map_err(about(id, name)))
+        match names.iter().rfind(|name| name.starts_with(PROGRESS)) {
+            Some(name) => self.read_manifest_from(id, name).await,
+            None => Ok(Ok(ManifestFile::Missing)),
+        }
+    }
+
+    async fn read_manifest_from(&self, id: &str, name: &str) -> Result<FileContent<ManifestFile>> {
+        let manifest = self.get(id, name).await?.and_then(|file| match file {
+            Some(file) => self.unseal_manifest(id, name, file),
+            None => Ok(ManifestFile::Missing),
+        });
+        Ok(manifest.map_err(about(id, name)))
     }
 
     fn unseal_manifest(&self, id: &str, name: &str, file: Bytes) -> FileContent<ManifestFile> {
@@ -224,10 +249,10 @@ impl BackupLocation {
             return Ok(ManifestFile::Discarded);
         }
 
-        // Only the file `PROGRESS` may describe an unfinished backup.
+        // Only a progress file may describe an unfinished backup.
         let manifest = Manifest::decode(&content)?;
         let is_complete = manifest.resume.is_none();
-        if manifest.id() == id && (name == PROGRESS || is_complete) {
+        if manifest.id() == id && (name != MANIFEST || is_complete) {
             Ok(ManifestFile::Present(manifest))
         } else {
             Err(damaged("it describes another backup, or an unfinished one"))
@@ -250,12 +275,14 @@ impl BackupLocation {
 
     pub(crate) async fn write_progress(&self, manifest: &Manifest) -> Result<()> {
         let id = manifest.id();
-        self.put(&id, PROGRESS, self.seal_manifest(&id, PROGRESS, manifest)?)
+        let files = manifest.files.len();
+        let name = format!("{PROGRESS}-{files:010}-{:016x}", rand::random::<u64>());
+        self.put(&id, &name, self.seal_manifest(&id, &name, manifest)?)
             .await
     }
 
     /// Decides the fate of a backup, unless another command already has. `Some` proposes to complete the backup with this
-    /// manifest, and `None` proposes to discard it. Then deletes the files that are no longer needed.
+    /// manifest, and `None` proposes to discard it. Then tries to delete the files that are no longer needed.
     ///
     /// Returns the decision in the same form. It differs from `proposed` if another command has decided otherwise.
     pub(crate) async fn conclude(
@@ -264,7 +291,7 @@ impl BackupLocation {
         proposed: Option<&Manifest>,
     ) -> Result<Option<Manifest>> {
         // `PutMode::Create` should fail if the file exists, but some stores overwrite it. So check for the file first.
-        if self.get(id, MANIFEST).await?.is_none() {
+        if matches!(self.get(id, MANIFEST).await?, Ok(None)) {
             let file = match proposed {
                 Some(manifest) => self.seal_manifest(id, MANIFEST, manifest)?,
                 None => self.seal_discarded(id)?,
@@ -280,12 +307,20 @@ impl BackupLocation {
                 .await
             {
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
-                Err(error) => return Err(storage_error(&format!("create {id}/{MANIFEST}"))(error)),
+                Err(error) => {
+                    // An immutable bucket can answer like this if the file exists.
+                    let error = storage_error(&format!("create {id}/{MANIFEST}"))(error);
+                    if error.kind != ErrorKind::Denied
+                        || matches!(self.get(id, MANIFEST).await?, Ok(None))
+                    {
+                        return Err(error);
+                    }
+                }
             }
         }
 
         // Another command may have created the file first, so read the decision back.
-        let decided = match self.read_manifest(id, MANIFEST).await?? {
+        let decided = match self.read_manifest(id).await?? {
             ManifestFile::Present(manifest) => Some(manifest),
             ManifestFile::Discarded => None,
             ManifestFile::Missing => {
@@ -294,8 +329,18 @@ impl BackupLocation {
                 )));
             }
         };
-        self.delete_files_except(id, decided.as_ref().map_or(&[], |manifest| &manifest.files))
-            .await?;
+
+        // The decision holds in any case. Files that remain are ignored, and are deleted with their backup.
+        let kept = decided.as_ref().map_or(&[][..], |manifest| &manifest.files);
+        match self.delete_files_except(id, kept).await {
+            Ok(()) => {}
+            Err(error) if error.kind == ErrorKind::Denied => {
+                tracing::debug!(%error, "the storage keeps the temporary files of a backup");
+            }
+            Err(error) => {
+                tracing::warn!(%error, "temporary files remain until their backup is pruned")
+            }
+        }
         Ok(decided)
     }
 
@@ -306,10 +351,9 @@ impl BackupLocation {
             .map(DataFile::name)
             .chain([MANIFEST.to_owned()])
             .collect();
-        for name in self.file_names(id).await?.difference(&kept) {
-            self.delete(&self.path(id, name)).await?;
-        }
-        Ok(())
+        let names = self.file_names(id).await?;
+        self.delete(id, names.difference(&kept).map(String::as_str).collect())
+            .await
     }
 
     /// Writes a data file. Also returns its buffer, because new memory would cost more CPU time than the rows in it.
@@ -362,56 +406,62 @@ impl BackupLocation {
         let name = file.name();
         let file = file.clone();
         let opened = match self.get(id, &name).await? {
-            None => Err(Error::corrupt("is missing")),
-            Some(content) => {
+            Err(problem) => Err(problem),
+            Ok(None) => Err(Error::corrupt("is missing")),
+            Ok(Some(content)) => {
                 run_blocking("checking a file", move || Ok(open(file, content))).await?
             }
         };
         Ok(opened.map_err(about(id, &name)))
     }
 
-    /// Deletes a backup, even a complete one. It is first marked as discarded, so that it seems neither complete nor
-    /// damaged if the deletion is interrupted.
-    pub(crate) async fn delete_backup(&self, id: &str) -> Result<()> {
-        self.put(id, MANIFEST, self.seal_discarded(id)?).await?;
+    /// Deletes a complete backup. The manifest goes first: if the storage refuses that, the backup stays intact, and
+    /// if the deletion is interrupted later, the backup is incomplete instead of damaged.
+    pub(crate) async fn delete_complete(&self, id: &str) -> Result<()> {
+        self.delete(id, vec![MANIFEST]).await?;
         self.delete_files_except(id, &[]).await?;
-        self.delete(&self.path(id, MANIFEST)).await?;
+        self.remove_directory(id)
+    }
 
-        // After a crash, a directory can contain temporary files, which object_store doesn't list.
+    /// Deletes a discarded backup. Its marker goes last, because it keeps stalled commands from completing the backup.
+    pub(crate) async fn delete_discarded(&self, id: &str) -> Result<()> {
+        self.delete_files_except(id, &[]).await?;
+        self.delete(id, vec![MANIFEST]).await?;
+        self.remove_directory(id)
+    }
+
+    /// After a crash, a directory can contain temporary files, which object_store doesn't list.
+    fn remove_directory(&self, id: &str) -> Result<()> {
         match &self.directory {
             Some(directory) => directory.remove(id),
             None => Ok(()),
         }
     }
 
-    async fn delete(&self, path: &Path) -> Result<()> {
-        match self.store()?.delete(path).await {
-            Err(error) if is_missing_file(&error) => Ok(()),
-            deleted => deleted.map_err(storage_error(&format!("delete {path}"))),
+    /// Deletes files of a backup, with as few requests as the storage allows. Stops at the first failure.
+    async fn delete(&self, id: &str, names: Vec<&str>) -> Result<()> {
+        let paths = Vec::from_iter(names.into_iter().map(|name| Ok(self.path(id, name))));
+        let mut results = self
+            .store()?
+            .delete_stream(futures::stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            if let Err(error) = result
+                && !is_missing_file(&error)
+            {
+                return Err(storage_error(&format!("delete the files of {id}"))(error));
+            }
         }
+        Ok(())
     }
 }
 
 /// Returns a location without its query, user and password.
 fn without_credentials(location: &str) -> String {
-    let location = location.split('?').next().unwrap_or_default();
+    let location = location.split(['?', '#']).next().unwrap_or_default();
     match (location.split_once("://"), location.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) if scheme != "file" => format!("{scheme}://{rest}"),
         _ => location.to_owned(),
     }
-}
-
-/// Returns the environment variables that configure object storage.
-fn storage_options() -> impl Iterator<Item = (String, String)> {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    variables
-        .filter(|(name, _)| {
-            ["AWS_", "GOOGLE_", "AZURE_"]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-        })
-        .map(|(name, value)| (name.to_ascii_lowercase(), value))
 }
 
 /// Puts the name of a file in front of an error message.
@@ -422,6 +472,8 @@ fn about(id: &str, name: &str) -> impl FnOnce(Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::BackupState;
+    use kvorum_backup_format::manifest::ResumePoint;
     use kvorum_types::Timestamp;
 
     #[test]
@@ -429,6 +481,37 @@ mod tests {
         for url in ["ftp://ada:hunter2@host/path", "ftp://host/path?key=hunter2"] {
             let error = BackupLocation::open(url, None, false).err().unwrap();
             assert!(error.message.contains("ftp://host/path for"), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_progress_with_the_most_files_is_read_whatever_release_has_written_it() {
+        let location = BackupLocation::in_memory();
+        let mut manifest = crate::catalogue::tests::two_chains()[0]
+            .manifest()
+            .unwrap()
+            .clone();
+        manifest.resume = Some(ResumePoint::Snapshot(Vec::new()));
+        let id = manifest.id();
+        let stored = async || crate::list(&location).await.unwrap().remove(0).state;
+
+        // Earlier releases have a single file, whose name has no suffix.
+        let first = manifest.clone();
+        let file = location.seal_manifest(&id, "progress", &first).unwrap();
+        location.put(&id, "progress", file).await.unwrap();
+        assert_eq!(stored().await, BackupState::Incomplete(Some(first.clone())));
+
+        for _ in 0..11 {
+            let rows = DataFileBuilder::new(BytesMut::new());
+            let (file, _) = location.write_rows(&id, Section::Keys, rows).await.unwrap();
+            manifest.files.push(file);
+            location.write_progress(&manifest).await.unwrap();
+            // A stalled command is further behind.
+            location.write_progress(&first).await.unwrap();
+            assert_eq!(
+                stored().await,
+                BackupState::Incomplete(Some(manifest.clone()))
+            );
         }
     }
 

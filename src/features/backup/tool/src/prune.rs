@@ -9,7 +9,7 @@ use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
 use crate::verify::{BackupProblem, verify};
 use kvorum_backup_format::manifest::BackupKind;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The result of [`prune`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -18,6 +18,12 @@ pub struct PruneReport {
     pub deleted: Vec<String>,
     /// The backups whose manifests are damaged or can't be decrypted. They are never deleted.
     pub unreadable: Vec<BackupProblem>,
+    /// The ids of the backups up to the oldest wanted timestamp whose manifests are archived. They are never deleted,
+    /// because their cluster and their dependencies are unknown.
+    pub archived: Vec<String>,
+    /// The backups that the storage has refused to delete, because of permissions or a retention period. The backups on
+    /// which they depend were kept, too.
+    pub refused: Vec<BackupProblem>,
 }
 
 /// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. With
@@ -32,42 +38,75 @@ pub async fn prune(
     dry_run: bool,
     progress: ReportProgress<'_>,
 ) -> Result<PruneReport> {
-    let Catalogue { entries, discarded } = read_catalogue(location).await?;
+    let Catalogue { entries, discarded } = read_catalogue(location, &[]).await?;
     let mut report = PruneReport::default();
     for entry in &entries {
-        if let BackupState::Unreadable(error) = &entry.state {
-            report.unreadable.push(BackupProblem {
+        match &entry.state {
+            BackupState::Unreadable(error) => report.unreadable.push(BackupProblem {
                 backup: entry.id.clone(),
                 error: error.clone(),
-            });
+            }),
+            BackupState::Archived(_) if entry.ts <= oldest => {
+                report.archived.push(entry.id.clone())
+            }
+            _ => {}
         }
     }
     let Some(base) = oldest_base(&entries, oldest) else {
         return Ok(report);
     };
-    let ids: Vec<String> = obsolete(&entries, oldest)
-        .into_iter()
-        .map(|entry| entry.id.clone())
-        .collect();
+    let obsolete = obsolete(&entries, oldest);
+    let ids = Vec::from_iter(obsolete.iter().map(|entry| entry.id.clone()));
     if !ids.is_empty() {
         check_restorable(location, &replacements(&entries, base, &ids), progress).await?;
     }
-    report.deleted = ids;
     if dry_run {
+        report.deleted = ids;
         return Ok(report);
     }
 
-    for id in &report.deleted {
-        location.delete_backup(id).await?;
+    // A retention period ends first for the oldest backups, so go on after a refusal.
+    let mut still_needed = BTreeSet::new();
+    for entry in obsolete {
+        if !still_needed.contains(&entry.id)
+            && report.tolerate_refusal(&entry.id, delete(location, entry).await)?
+        {
+            report.deleted.push(entry.id.clone());
+        } else if let Ok(manifest) = entry.manifest() {
+            still_needed.extend(&manifest.previous);
+        }
     }
 
     // The markers of newer discarded backups stay, because stalled commands may still try to finish them.
     for backup in discarded {
         if backup.ts <= entries[base].ts {
-            location.delete_backup(&backup.id).await?;
+            report.tolerate_refusal(&backup.id, location.delete_discarded(&backup.id).await)?;
         }
     }
     Ok(report)
+}
+
+impl PruneReport {
+    /// Returns whether a deletion has succeeded. Records a refusal, and passes on any other error.
+    fn tolerate_refusal(&mut self, id: &str, deletion: Result<()>) -> Result<bool> {
+        match deletion {
+            Err(error) if error.kind == ErrorKind::Denied => {
+                let backup = id.to_owned();
+                self.refused.push(BackupProblem { backup, error });
+                Ok(false)
+            }
+            deletion => deletion.map(|()| true),
+        }
+    }
+}
+
+async fn delete(location: &BackupLocation, entry: &BackupEntry) -> Result<()> {
+    // A stalled command may still work on an incomplete backup, so decide its fate first.
+    if entry.manifest().is_ok() || location.conclude(&entry.id, None).await?.is_some() {
+        location.delete_complete(&entry.id).await
+    } else {
+        location.delete_discarded(&entry.id).await
+    }
 }
 
 /// Returns the backups on which restores rely once those with the ids `obsolete` are gone.
@@ -78,7 +117,7 @@ fn replacements(entries: &[BackupEntry], base: usize, obsolete: &[String]) -> Ve
         let is_relied_on = match entry.state {
             BackupState::Complete(_) => !obsolete.contains(&entry.id),
             BackupState::Incomplete(_) => false,
-            BackupState::Unreadable(_) => position > base,
+            BackupState::Unreadable(_) | BackupState::Archived(_) => position > base,
         };
         if is_relied_on {
             kept.push(entry.clone());
@@ -92,7 +131,7 @@ async fn check_restorable(
     kept: &[BackupEntry],
     progress: ReportProgress<'_>,
 ) -> Result<()> {
-    let problems = verify(location, kept, progress).await?;
+    let problems = verify(location, kept, progress).await?.problems;
     let Some(first) = problems.first() else {
         return Ok(());
     };
@@ -117,6 +156,13 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
     // Keep the base and all later backups. If there is no base, keep everything.
     let (older, kept) = entries.split_at(oldest_base(entries, oldest).unwrap_or(0));
 
+    // An archived incremental backup may depend on any earlier one.
+    if kept.iter().any(|entry| {
+        entry.kind == BackupKind::Incremental && matches!(entry.state, BackupState::Archived(_))
+    }) {
+        return Vec::new();
+    }
+
     let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
     // A kept backup may depend on one before the base, so add the predecessor of each needed backup. Going from newest
     // to oldest follows whole chains in one pass. A backup that is still being created needs its predecessors too.
@@ -128,8 +174,13 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
             needed.extend(&manifest.previous);
         }
     }
-    // Keep unreadable backups: they may just be encrypted with a different key.
-    let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
+    // Keep unreadable and archived backups: they may be encrypted with a different key.
+    let is_readable = |entry: &BackupEntry| {
+        !matches!(
+            entry.state,
+            BackupState::Unreadable(_) | BackupState::Archived(_)
+        )
+    };
     older
         .iter()
         .rev()
@@ -168,5 +219,7 @@ mod tests {
         assert_eq!(deleted(&all, 999), [5]);
         all[3].state = BackupState::Incomplete(all[3].manifest().ok().cloned());
         assert_eq!(deleted(&all, 999), [5]);
+        all[3].state = BackupState::Archived(Error::invalid("is archived"));
+        assert!(deleted(&all, 999).is_empty());
     }
 }

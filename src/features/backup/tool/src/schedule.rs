@@ -59,6 +59,7 @@ pub async fn create_scheduled(
         options,
         progress,
         initial_gaps: catalogue::gaps(&entries),
+        listed: entries.clone(),
         created: Vec::new(),
     };
     round.run(&entries).await?;
@@ -72,6 +73,8 @@ struct ScheduleRound<'a> {
     progress: ReportProgress<'a>,
     /// The gaps that existed when the round began.
     initial_gaps: Vec<RestoreGap>,
+    /// The result of the last listing. With it, a round reads each manifest only once.
+    listed: Vec<BackupEntry>,
     created: Vec<CreatedBackup>,
 }
 
@@ -85,7 +88,7 @@ impl ScheduleRound<'_> {
                 .rev()
                 .filter_map(|entry| entry.manifest().ok())
         };
-        // The first round has no full backup to build on.
+        // The first round has no full backup to build on. Neither has a round after the last one was archived.
         let Some(last_full) = complete().find(|manifest| manifest.kind() == BackupKind::Full)
         else {
             return self.create_full(None).await;
@@ -167,10 +170,15 @@ impl ScheduleRound<'_> {
     }
 
     /// Returns the timestamp of the full backup on which a restore to `at` depends.
-    async fn start_of_chain(&self, at: Timestamp) -> Result<Timestamp> {
-        let entries = catalogue::list(self.location).await?;
-        let chain = catalogue::chain_for(&entries, Some(at))?;
+    async fn start_of_chain(&mut self, at: Timestamp) -> Result<Timestamp> {
+        self.list_again().await?;
+        let chain = catalogue::chain_for(&self.listed, Some(at))?;
         Ok(chain.first().map_or(Timestamp::ZERO, |full| full.ts))
+    }
+
+    async fn list_again(&mut self) -> Result<()> {
+        self.listed = catalogue::list_again(self.location, &self.listed).await?;
+        Ok(())
     }
 
     /// Creates a full backup at `at`, or at a new timestamp if `at` is `None`.
@@ -208,7 +216,9 @@ impl ScheduleRound<'_> {
             parallelism: self.options.parallelism,
             ..options
         };
-        let created = create_protected(source, self.location, options, self.progress).await?;
+        self.list_again().await?;
+        let created =
+            create_protected(source, self.location, &self.listed, options, self.progress).await?;
         let ts = created.manifest.ts;
         let protected = self.renew(&created.manifest).await?;
         if protected < ts {
@@ -221,8 +231,9 @@ impl ScheduleRound<'_> {
     }
 
     /// Moves the protection from `protected` to a complete backup, and tells the cluster about a gap between them.
-    async fn advance_protection(&self, backup: &Manifest, protected: Timestamp) -> Result<()> {
-        let mut gaps = catalogue::gaps(&catalogue::list(self.location).await?);
+    async fn advance_protection(&mut self, backup: &Manifest, protected: Timestamp) -> Result<()> {
+        self.list_again().await?;
+        let mut gaps = catalogue::gaps(&self.listed);
         gaps.retain(|gap| protected < gap.before && gap.before <= backup.ts);
 
         // A gap that didn't exist when the round began means that another command has completed a full backup since

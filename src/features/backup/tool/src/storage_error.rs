@@ -10,6 +10,9 @@ use kvorum_types::{Error, ErrorKind};
 const WRONG_CREDENTIALS: &[&str] = &[
     "401 Unauthorized",
     "403 Forbidden",
+    // The result for one file in a bulk deletion: in S3, and in Azure.
+    "(code: AccessDenied)",
+    "(code: 403)",
     "ExpiredToken",
     "InvalidToken",
     "invalid_grant",
@@ -17,6 +20,15 @@ const WRONG_CREDENTIALS: &[&str] = &[
     // Without credentials, the library asks the metadata service of the cloud for them.
     "/latest/api/token",
 ];
+/// Google and Azure refuse to replace or delete a file that has a retention period or a hold.
+const IMMUTABLE: &[&str] = &[
+    "RetentionPolicyNotMet",
+    "ObjectUnderActiveHold",
+    "BlobImmutableDueTo",
+    "the blob is immutable",
+];
+const ARCHIVED: &[&str] = &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];
+const HTTP_NOT_ALLOWED: &[&str] = &["URL scheme is not allowed"];
 const MISSING_BUCKET: &[&str] = &["NoSuchBucket", "ContainerNotFound"];
 const WRONG_SETTINGS: &[&str] = &[
     "404 Not Found",
@@ -41,6 +53,11 @@ pub(crate) fn is_missing_file(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. }) && !mentions(error, MISSING_BUCKET)
 }
 
+/// Whether a file is in a storage class from which it can't be read directly.
+pub(crate) fn is_archived_file(error: &object_store::Error) -> bool {
+    mentions(error, ARCHIVED)
+}
+
 /// Returns a conversion to `Denied`, to `Invalid`, or, if a retry may succeed, to `Unavailable`.
 pub(crate) fn storage_error(action: &str) -> impl FnOnce(object_store::Error) -> Error {
     use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem, Unsupported};
@@ -48,12 +65,22 @@ pub(crate) fn storage_error(action: &str) -> impl FnOnce(object_store::Error) ->
         let local = causes(&error)
             .find_map(|cause| cause.downcast_ref::<io::Error>())
             .map(io::Error::kind);
-        let (kind, advice) = if matches!(local, Some(PermissionDenied | ReadOnlyFilesystem))
+        let (kind, advice) = if mentions(&error, IMMUTABLE) {
+            (
+                ErrorKind::Denied,
+                "Wait until the retention period or the hold of the file has ended",
+            )
+        } else if matches!(local, Some(PermissionDenied | ReadOnlyFilesystem))
             || mentions(&error, WRONG_CREDENTIALS)
         {
             (
                 ErrorKind::Denied,
                 "Check the credentials and the permissions for the storage",
+            )
+        } else if mentions(&error, HTTP_NOT_ALLOWED) {
+            (
+                ErrorKind::Invalid,
+                "Use an endpoint with https://, or add the parameter allow_http=true to the location",
             )
         } else if mentions(&error, MISSING_BUCKET) {
             (

@@ -1,10 +1,12 @@
 //! Checks that backups can be restored.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt, TryStreamExt};
 
 use crate::DEFAULT_PARALLELISM;
 use crate::catalogue::{self, BackupEntry};
-use crate::location::BackupLocation;
+use crate::location::{BackupLocation, is_archived};
 use crate::progress::{ReportProgress, file_counter};
 use kvorum_types::{Error, Result};
 
@@ -17,7 +19,17 @@ pub struct BackupProblem {
     pub error: Error,
 }
 
-/// Reads all files of the backups in `entries`, and returns all problems.
+/// The result of [`verify`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct VerifyReport {
+    /// All problems, oldest backup first.
+    pub problems: Vec<BackupProblem>,
+    /// The ids of the backups that could not be checked completely, because they need archived files.
+    pub archived: Vec<String>,
+}
+
+/// Reads all files of the backups in `entries`. An archived file is a problem only if the newest backup needs it, because
+/// a restore would then have to wait for the storage.
 ///
 /// # Errors
 ///
@@ -26,7 +38,7 @@ pub async fn verify(
     location: &BackupLocation,
     entries: &[BackupEntry],
     progress: ReportProgress<'_>,
-) -> Result<Vec<BackupProblem>> {
+) -> Result<VerifyReport> {
     let complete = entries.iter().filter_map(|entry| entry.manifest().ok());
     let mut count = file_counter(
         progress,
@@ -35,6 +47,8 @@ pub async fn verify(
         0,
     );
     let mut problems = Vec::<BackupProblem>::new();
+    // For each backup that needs archived files, the error of one of them.
+    let mut archived = BTreeMap::<String, Error>::new();
     for entry in entries {
         let mut errors = Vec::new();
 
@@ -43,6 +57,11 @@ pub async fn verify(
         match catalogue::chain(entries, entry) {
             Err(error) => errors.push(error),
             Ok(chain) => {
+                errors.extend(
+                    chain
+                        .iter()
+                        .find_map(|manifest| archived.get(&manifest.id()).cloned()),
+                );
                 let mut ids = chain.iter().map(|manifest| manifest.id());
                 let damaged = ids.find(|id| problems.iter().any(|problem| problem.backup == *id));
                 if let Some(id) = damaged {
@@ -65,10 +84,22 @@ pub async fn verify(
             }
             count(file);
         }
+        if let Some(error) = errors.iter().find(|error| is_archived(error)) {
+            archived.insert(entry.id.clone(), error.clone());
+            errors.retain(|error| !is_archived(error));
+        }
         problems.extend(errors.into_iter().map(|error| BackupProblem {
             backup: entry.id.clone(),
             error,
         }));
     }
-    Ok(problems)
+
+    let newest = entries
+        .last()
+        .and_then(|entry| archived.remove_entry(&entry.id));
+    problems.extend(newest.map(|(backup, error)| BackupProblem { backup, error }));
+    Ok(VerifyReport {
+        problems,
+        archived: archived.into_keys().collect(),
+    })
 }

@@ -20,6 +20,7 @@ use crate::exit::{CliError, Exit, file_error};
 use crate::output::Text;
 use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions,
+    VerifyReport,
 };
 use kvorum_types::{Error, Timestamp};
 
@@ -306,23 +307,33 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
     if entries.is_empty() {
         return Err(Error::invalid("the location contains no backups").into());
     }
-    let problems = kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
+    let VerifyReport { problems, archived } =
+        kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
 
-    let text = if problems.is_empty() {
-        Text::from(format!(
-            "all backups are complete and intact ({} checked)",
-            entries.len()
-        ))
-    } else {
-        problems
-            .iter()
-            .map(|problem| format!("{}: {}", problem.backup, problem.error))
-            .collect()
-    };
+    let mut text: Text = problems
+        .iter()
+        .map(|problem| format!("{}: {}", problem.backup, problem.error))
+        .collect();
+    if problems.is_empty() {
+        let which = if archived.is_empty() {
+            "all"
+        } else {
+            "all readable"
+        };
+        let checked = entries.len() - archived.len();
+        text.push(format!(
+            "{which} backups are complete and intact ({checked} checked)"
+        ));
+    }
+    if let Some(archived) = show::some_of(&archived) {
+        text.push(format!(
+            "not checked, because files are archived: {archived}"
+        ));
+    }
     let objects = problems
         .iter()
         .map(|one| json!({ "backup": one.backup, "error": one.error.message }));
-    let json = json!({ "backups": entries.len(), "problems": objects.collect_vec(), "gaps": show::gap_objects(&entries) });
+    let json = json!({ "backups": entries.len(), "problems": objects.collect_vec(), "archived": archived, "gaps": show::gap_objects(&entries) });
     context.answer(
         problems.is_empty(),
         text.and(show::gap_lines(&entries)),

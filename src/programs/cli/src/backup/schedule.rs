@@ -52,10 +52,10 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
     }
     let stop = stop_on_signals()?;
     let repeat = async {
-        let mut has_damaged_backup = false;
+        let mut is_pruning_blocked = false;
         loop {
             let began = tokio::time::Instant::now();
-            let result = back_up_and_prune(context, &location, args, &mut has_damaged_backup);
+            let result = back_up_and_prune(context, &location, args, &mut is_pruning_blocked);
             let pause = match result.await {
                 Ok(()) => args.every.saturating_sub(began.elapsed()),
                 Err(CliError::Error(error))
@@ -73,22 +73,27 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
     stop.run_until_cancelled(repeat).await.unwrap_or(Ok(()))
 }
 
-/// After it has found a damaged backup, prunes only with the next full one, because each attempt reads all backups.
+/// A failure of pruning is only logged, because a retry of the round would create another backup. After one that needs an
+/// operator or the end of a retention period, prunes only with the next full backup, because each attempt reads all backups.
 async fn back_up_and_prune(
     context: &CliContext,
     location: &BackupLocation,
     args: &Args,
-    has_damaged_backup: &mut bool,
+    is_pruning_blocked: &mut bool,
 ) -> Result<(), CliError> {
     let round = back_up(context, location, args).await?;
-    if *has_damaged_backup && !round.has_full_backup {
+    if *is_pruning_blocked && !round.has_full_backup {
         return Ok(());
     }
-    *has_damaged_backup = false;
+    *is_pruning_blocked = false;
     match prune(context, location, args, round.began).await {
-        Err(CliError::Error(error)) if error.kind == ErrorKind::Corrupt => {
-            tracing::error!(%error, "can't delete old backups; retrying after the next full backup");
-            *has_damaged_backup = true;
+        Err(CliError::Error(error)) => {
+            *is_pruning_blocked = error.kind != ErrorKind::Unavailable;
+            if *is_pruning_blocked {
+                tracing::error!(%error, "can't delete old backups; retrying after the next full backup");
+            } else {
+                tracing::error!(%error, "can't delete old backups; retrying after the next backup");
+            }
             Ok(())
         }
         pruned => pruned,
@@ -145,5 +150,8 @@ async fn prune(
     if !report.deleted.is_empty() {
         show::pruned(context, &report, false)?;
     }
-    Ok(())
+    match report.refused.into_iter().next() {
+        Some(refused) => Err(refused.error.into()),
+        None => Ok(()),
+    }
 }

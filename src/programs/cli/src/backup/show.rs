@@ -123,6 +123,7 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
             BackupState::Complete(_) => ("complete", None),
             BackupState::Incomplete(_) => ("incomplete", None),
             BackupState::Unreadable(error) => ("unreadable", Some(&error.message)),
+            BackupState::Archived(_) => ("archived", None),
         };
         let manifest = entry.manifest().ok();
         let from = manifest.and_then(|manifest| manifest.previous_ts());
@@ -206,19 +207,46 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     context.print(text, object)
 }
 
+/// Names the first and the last of a list of backups, which can have thousands.
+pub fn some_of(ids: &[String]) -> Option<String> {
+    match ids {
+        [] => None,
+        [only] => Some(only.clone()),
+        [first, .., last] => Some(format!("{} backups from {first} to {last}", ids.len())),
+    }
+}
+
 pub fn pruned(context: &CliContext, report: &PruneReport, dry_run: bool) -> Result<Exit, CliError> {
     let verb = if dry_run { "would delete" } else { "deleted" };
     let mut lines = Vec::from_iter(report.deleted.iter().map(|id| format!("{verb} {id}")));
-    let mut unreadable = Vec::new();
     for BackupProblem { backup, error } in &report.unreadable {
         lines.push(format!(
             "kept {backup}, which can't be restored: {error}. If it is damaged, create a full backup, and delete its directory"
         ));
-        unreadable.push(json!({ "backup": backup, "error": error.message }));
+    }
+    for BackupProblem { backup, error } in &report.refused {
+        lines.push(format!(
+            "kept {backup}, and the backups that it needs: {error}"
+        ));
+    }
+    if let Some(archived) = some_of(&report.archived) {
+        lines.push(format!(
+            "kept the archived backups, which only a lifecycle rule of the storage can delete: {archived}"
+        ));
     }
     if lines.is_empty() {
         lines.push("all backups are still needed".to_owned());
     }
-    let json = json!({ "deleted": report.deleted, "unreadable": unreadable, "dry_run": dry_run });
-    context.answer(unreadable.is_empty(), Text::from_iter(lines), json)
+
+    let objects = |problems: &[BackupProblem]| -> Value {
+        let object =
+            |one: &BackupProblem| json!({ "backup": one.backup, "error": one.error.message });
+        problems.iter().map(object).collect()
+    };
+    let json = json!({
+        "deleted": report.deleted, "unreadable": objects(&report.unreadable), "refused": objects(&report.refused),
+        "archived": report.archived, "dry_run": dry_run,
+    });
+    let is_success = report.unreadable.is_empty() && report.refused.is_empty();
+    context.answer(is_success, Text::from_iter(lines), json)
 }

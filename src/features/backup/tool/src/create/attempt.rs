@@ -20,7 +20,7 @@ use crate::copy::RowCopier;
 use crate::location::{BackupLocation, ManifestFile};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
-use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest};
+use kvorum_backup_format::manifest::{BackupKind, Manifest};
 use kvorum_types::{Error, ErrorKind, Result};
 
 pub(super) struct BackupWriter<'a> {
@@ -145,7 +145,7 @@ impl BackupWriter<'_> {
         let Some(previous) = &self.manifest.previous else {
             return Ok(());
         };
-        match self.location.read_manifest(previous, MANIFEST).await? {
+        match self.location.read_manifest(previous).await? {
             Ok(ManifestFile::Present(_)) => Ok(()),
             _ => Err(self.discarded()),
         }

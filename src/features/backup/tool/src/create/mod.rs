@@ -88,20 +88,21 @@ pub async fn create(
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    let created = create_protected(source, location, options, progress).await?;
+    let entries = catalogue::list(location).await?;
+    let created = create_protected(source, location, &entries, options, progress).await?;
     source.release(&created.manifest).await?;
     Ok(created)
 }
 
-/// Like [`create`], but the caller must release the protection of the complete backup.
+/// Like [`create`], but the caller must release the protection of the complete backup. `entries` are the location's backups.
 pub(crate) async fn create_protected(
     source: BackupSource<'_>,
     location: &BackupLocation,
+    entries: &[BackupEntry],
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    let entries = catalogue::list(location).await?;
-    check_location(&entries, &source.cluster_id())?;
+    check_location(entries, &source.cluster_id())?;
     let writer_for = |manifest| BackupWriter {
         source,
         location,
@@ -110,7 +111,7 @@ pub(crate) async fn create_protected(
         progress,
     };
 
-    if let Some(interrupted) = interrupted_backup(&entries, options) {
+    if let Some(interrupted) = interrupted_backup(entries, options) {
         match writer_for(interrupted.clone()).run().await {
             Ok(manifest) => {
                 return Ok(CreatedBackup {
@@ -124,7 +125,7 @@ pub(crate) async fn create_protected(
         }
     }
 
-    let unfinished = new_manifest(source, &entries, options).await?;
+    let unfinished = new_manifest(source, entries, options).await?;
     let manifest = writer_for(unfinished).run().await?;
     Ok(CreatedBackup {
         manifest,
@@ -158,7 +159,9 @@ fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option
         if entry.kind == options.kind {
             return match &entry.state {
                 BackupState::Incomplete(partial) => partial.as_ref(),
-                BackupState::Complete(_) | BackupState::Unreadable(_) => None,
+                BackupState::Complete(_)
+                | BackupState::Unreadable(_)
+                | BackupState::Archived(_) => None,
             };
         }
         // A complete full backup makes earlier incremental ones unnecessary, but not the reverse.
@@ -265,7 +268,7 @@ async fn unfinished_restore(
 /// Checks that all backups in a location are of this cluster, and match this command's encryption key.
 ///
 /// A wrong, missing or superfluous key makes a backup unreadable with `Denied`, as does an unsupported version.
-/// Backups that are unreadable with another error, such as damaged ones, are ignored.
+/// Backups that are unreadable with another error, such as damaged ones, are ignored, and so are archived ones.
 pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
     for entry in entries {
         if let BackupState::Unreadable(error) = &entry.state
@@ -297,7 +300,7 @@ fn any_manifest(entry: &BackupEntry) -> Option<&Manifest> {
     match &entry.state {
         BackupState::Complete(manifest) => Some(manifest),
         BackupState::Incomplete(partial) => partial.as_ref(),
-        BackupState::Unreadable(_) => None,
+        BackupState::Unreadable(_) | BackupState::Archived(_) => None,
     }
 }
 
