@@ -92,6 +92,9 @@ install_package() {
   "${install[@]}" /artifacts/*.deb >/dev/null
   kvorum --version
   kvorum-jepsen --version
+  # The unit's ExecReload needs the program kill, and object storage and sinks need the system's CAs.
+  [ -x /bin/kill ]
+  [ -s /etc/ssl/certs/ca-certificates.crt ]
   [ ! -L /etc/systemd/system/multi-user.target.wants/kvorum.service ]
   "${install[@]}" python3-venv man-db >/dev/null
   man kvorum-cluster-init | grep -e --nodes
