@@ -374,6 +374,48 @@ async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test --all"]
+async fn a_stream_is_accepted_if_the_server_would_store_the_subject_in_it() {
+    let source = Source::start().await;
+    let nats = Nats::start(1, "").await;
+    let jetstream = nats.jetstream().await;
+    let url = format!("nats://{}", nats.addresses[0]);
+    let options = Options {
+        stream: Some("shop".into()),
+        subject: Some("events.a.b".into()),
+        ..Options::default()
+    };
+    source.put(&[("k/a", "1")]).await;
+    for (number, (pattern, matches)) in [
+        ("events.>", true),
+        ("events.*.b", true),
+        ("events.*.>", true),
+        ("events.*", false),
+        ("events.a.b.>", false),
+        ("events.a.b.*", false),
+        ("events.b.>", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let config = Config {
+            name: "shop".into(),
+            subjects: vec!["other".into(), pattern.into()],
+            ..Config::default()
+        };
+        jetstream.create_stream(config).await.unwrap();
+        let sink = source.sink(&format!("sink-{number}"), &url, &options);
+        if matches {
+            source.run(sink).await.stop().await;
+            assert_eq!(nats.events().await, ["r k/a"], "{pattern}");
+        } else {
+            assert_fails(sink, Invalid, "no subject that matches").await;
+        }
+        nats.delete().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server: run scripts/test --all"]
 async fn streams_that_drop_acknowledged_messages_are_rejected() {
     let source = Source::start().await;
     let nats = Nats::start(1, "").await;

@@ -180,6 +180,19 @@ fn is_token(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 
+/// In a pattern, the token `*` matches one token, and a final `>` matches one or more.
+fn matches_subject(pattern: &str, subject: &str) -> bool {
+    let mut tokens = subject.split('.');
+    for wanted in pattern.split('.') {
+        match tokens.next() {
+            Some(_) if wanted == ">" => return true,
+            Some(token) if wanted == "*" || wanted == token => {}
+            _ => return false,
+        }
+    }
+    tokens.next().is_none()
+}
+
 impl Session {
     async fn find_stream(&self, name: &str) -> Result<Option<Stream>> {
         match self.jetstream.get_stream(name).await {
@@ -253,8 +266,12 @@ impl Session {
 
     /// Rejects streams that wouldn't store the messages, or would lose them unexpectedly.
     fn check_config(&self, config: &Config) -> Result<()> {
-        let problem = if !config.subjects.contains(&self.subject) {
-            format!("doesn't list the subject {}", self.subject)
+        let problem = if !config
+            .subjects
+            .iter()
+            .any(|pattern| matches_subject(pattern, &self.subject))
+        {
+            format!("has no subject that matches {}", self.subject)
         } else if config.retention == RetentionPolicy::Interest {
             "has interest retention, which drops messages while there is no consumer".to_owned()
         } else if config.no_ack || config.sealed {
