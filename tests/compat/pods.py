@@ -187,6 +187,33 @@ def test_three_nodes_survive_a_rolling_update_replaced_volumes_and_a_pause(clust
     cluster.check_keys()
 
 
+def test_an_update_waits_for_a_pod_that_is_down(cluster: Cluster) -> None:
+    cluster.helm("--wait")
+    members = cluster.wait_for_members(3)
+    old = cluster.pods()
+    cluster.kubelet.powered_off = {old[0].spec["nodeName"]}
+    cluster.until("a node is down", lambda: cluster.nodes()[0]["down_ms"] is not None)
+
+    cluster.helm(extraArgs=["--slow-request=2s"])
+    cluster.until("Kubernetes deletes the last pod", lambda: old[2].is_deleted)
+    for _ in range(20):
+        cluster.write()
+    assert old[2].process.child.poll() is None
+
+    cluster.kubelet.powered_off = set()
+    cluster.wait_for_pods(3, replacing=old)
+    assert cluster.wait_for_members(3) == members
+    cluster.check_keys()
+
+    # Pods that are deleted with their StatefulSet never return, so none waits for another.
+    cluster.kubelet.may_hooks_fail = True
+    cluster.kubelet.powered_off = {cluster.pods()[0].spec["nodeName"]}
+    cluster.until("a node is down", lambda: cluster.nodes()[0]["down_ms"] is not None)
+    running = cluster.pods()[1:]
+    cluster.kubectl("delete", "statefulset/kvorum", "--cascade=foreground", "--wait=false")
+    cluster.until("the other pods have stopped", lambda: all(pod.is_gone for pod in running))
+
+
 @pytest.mark.parametrize("cluster", [IPV6], ids=["ipv6"], indirect=True)
 def test_six_nodes_survive_a_lost_zone_and_scaling_down_and_up(cluster):
     enabled = {"enabled": True}

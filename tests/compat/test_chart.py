@@ -7,6 +7,7 @@ import yaml
 
 from chart import CHART, MANIFEST, ROOT, helm, kubectl, use_cluster
 from kube import ApiServer
+from sandbox import Sandbox
 from stores import Etcd
 
 SECRETS = {name: "secret" for name in ("envSecretName", "keySecretName", "tlsSecretName")}
@@ -81,7 +82,27 @@ def test_cert_manager_provides_the_secrets_for_nodes_and_prometheus(sandbox):
     scrape = specs(objects, "PodMonitor")[0]["podMetricsEndpoints"][0]["tlsConfig"]
     assert {"*.kvorum.kvorum.svc", "kvorum-client.kvorum.svc", scrape["serverName"]} <= set(node["dnsNames"])
     assert certificates[scrape["keySecret"]["name"]]["commonName"] == "prometheus"
-    assert specs(objects, "PrometheusRule") == [yaml.safe_load((CHART / "../monitoring/alerts.yml").read_text())]
+    general_rules = yaml.safe_load((CHART / "../monitoring/alerts.yml").read_text())
+    assert specs(objects, "PrometheusRule")[0]["groups"][:-1] == general_rules["groups"]
+
+
+def test_the_monitor_keeps_the_namespace_of_workflows(sandbox: Sandbox) -> None:
+    (monitor,) = specs(render(sandbox, EVERYTHING), "PodMonitor")
+    assert monitor["podMetricsEndpoints"][0]["honorLabels"] is True
+
+
+def test_a_pod_without_an_address_raises_an_alert(sandbox: Sandbox) -> None:
+    (rules,) = specs(render(sandbox, {"monitoring": {"enabled": True}}), "PrometheusRule")
+    # The second pod is replaced within three minutes. The third one is pending from the tenth minute on.
+    samples = {"kvorum-0": "1x30", "kvorum-1": "1x9 stale _x2 1x17", "kvorum-2": "1x9 stale"}
+    labels = 'job="kvorum", namespace="kvorum"'
+    alert = f'ALERTS{{alertname="KvorumPodMissing", alertstate="firing", severity="critical", {labels}'
+    series = [{"series": f'up{{{labels}, instance="{pod}"}}', "values": values} for pod, values in samples.items()]
+    firing = {"14m": [], "16m": [{"labels": alert + ', instance="kvorum-2"}', "value": 1}]}
+    checks = [{"expr": alert + "}", "eval_time": time, "exp_samples": found} for time, found in firing.items()]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    tests = {"rule_files": [sandbox.write("rules.json", rules).name], "tests": [test]}
+    sandbox.run("promtool", "test", "rules", sandbox.write("tests.json", tests))
 
 
 def test_the_backup_schedule_takes_further_options(sandbox):
@@ -113,7 +134,7 @@ def test_an_upgrade_lets_the_pods_enlarge_only_the_volumes_of_the_chart(sandbox)
     helm(sandbox, "upgrade", MINIMAL | {"storage": {"enlargeTo": "1Ti"}})
     nodes, role = yaml.safe_load(kubectl(sandbox, "get", "statefulset/kvorum", "role/kvorum", "-oyaml"))["items"]
     assert nodes["spec"]["template"]["spec"]["initContainers"][0]["args"][-1] == "--size=1Ti"
-    assert role["rules"][1]["resourceNames"] == ["data-kvorum-0"]
+    assert role["rules"][-1]["resourceNames"] == ["data-kvorum-0"]
 
 
 def test_scaling_restarts_no_pod(sandbox):

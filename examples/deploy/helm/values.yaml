@@ -73,7 +73,7 @@ extraEnv: []
 
 # In a rolling update, how long a node must be ready before the next one stops.
 minReadySeconds: 30
-# The time that a surplus pod has to hand over its data. Other pods don't wait for it to pass.
+# The longest time that a surplus pod has to hand over its data, and that other pods wait until they are safe to stop.
 terminationGracePeriodSeconds: 3600
 # Never run two nodes on one machine. Disable this only for experiments.
 onePodPerMachine: true

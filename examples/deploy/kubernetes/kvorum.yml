@@ -86,7 +86,8 @@ metadata:
     app.kubernetes.io/name: kvorum
     app.kubernetes.io/instance: "kvorum"
 rules:
-  - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [kvorum], verbs: [get]}
+  - {apiGroups: [apps], resources: [statefulsets, statefulsets/scale], resourceNames: [kvorum], verbs: [get]}
+  - {apiGroups: [""], resources: [namespaces], resourceNames: ["kvorum"], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,6 +1,7 @@
 {{- $name := include "kvorum.name" . }}
-{{- $rule := printf "{apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [%s], verbs: [get]}" $name }}
-{{- $rules := list $rule }}
+{{- $rule := printf "{apiGroups: [apps], resources: [statefulsets, statefulsets/scale], resourceNames: [%s], verbs: [get]}" $name }}
+{{- $namespace := printf `{apiGroups: [""], resources: [namespaces], resourceNames: [%q], verbs: [get]}` .Release.Namespace }}
+{{- $rules := list $rule $namespace }}
 {{- /* An empty list of names would stand for all claims. */}}
 {{- if and .Values.storage.enlargeTo .Values.replicas }}
 {{- $claims := list }}

@@ -5,7 +5,7 @@
 //!
 //! The pods of a StatefulSet have ordinals from 0. A pod is *surplus* if its ordinal is at least the wanted number of
 //! pods. The hook of a surplus pod decommissions its node, and waits until the node has left the cluster. Any other pod
-//! is only being restarted, so its hook returns at once.
+//! is only being restarted, so its hook returns as soon as the node is [safe to stop](super::restart).
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::api::KubernetesApi;
 use super::init::probe;
+use super::restart::RestartGuard;
 use crate::cluster::placement;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
@@ -75,14 +76,46 @@ async fn leave(
     let began = Instant::now();
     let may_retry =
         |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
-    let mut pods = Backoff::BACKGROUND
-        .retry(|| wanted_pods(api, set), may_retry)
-        .await?;
-    if ordinal < pods {
-        return Ok(false);
+    let mut guard = RestartGuard::new(context, api, set, &args.address);
+    loop {
+        let wanted = Backoff::BACKGROUND
+            .retry(|| wanted_pods(api, set), may_retry)
+            .await;
+        let pods = match wanted {
+            Ok(pods) if ordinal < pods => Some(pods),
+            Ok(pods) => {
+                if decommission(context, api, set, ordinal, pods, args).await? {
+                    return Ok(true);
+                }
+                // The pod is only being restarted if the StatefulSet was scaled up again.
+                match wanted_pods(api, set).await? {
+                    pods if ordinal < pods => Some(pods),
+                    _ => return Ok(false),
+                }
+            }
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                tracing::warn!(%error, "assuming that the pod is not surplus");
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        if guard.may_stop(pods).await {
+            return Ok(false);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // The pod is surplus. A node that runs with `--rejoin` would join the cluster again after its removal, unless the
-    // marker exists.
+}
+
+/// Removes the node of a surplus pod from its cluster, if possible. Returns whether it has left.
+async fn decommission(
+    context: &CliContext,
+    api: &KubernetesApi,
+    set: &str,
+    ordinal: u64,
+    mut pods: u64,
+    args: &Args,
+) -> Result<bool> {
+    // A node that runs with `--rejoin` would join the cluster again after its removal, unless the marker exists.
     if let Some(marker) = &args.marker
         && let Err(error) = std::fs::write(marker, "")
     {

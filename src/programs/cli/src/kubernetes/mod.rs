@@ -4,6 +4,7 @@ mod api;
 mod enlarge;
 mod init;
 mod leave;
+mod restart;
 mod zone;
 
 use clap::Subcommand;
@@ -31,7 +32,7 @@ pub enum Command {
     Init(init::Args),
     /// Request a larger size for a volume. A failure is only a warning, so that the node can still start.
     Enlarge(enlarge::Args),
-    /// Decommission the node of a pod if its StatefulSet was scaled down, and wait until it is removed.
+    /// Wait until the node of a pod is safe to stop. If its StatefulSet was scaled down, decommission it first.
     Leave(leave::Args),
 }
 
