@@ -3,6 +3,8 @@
 mod nats;
 mod nats_proxy;
 mod postgres;
+mod postgres_logins;
+mod postgres_servers;
 mod webhook;
 
 use std::path::Path;

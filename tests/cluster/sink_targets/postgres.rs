@@ -13,7 +13,7 @@ use crate::documents;
 use crate::incidents::command;
 use crate::support::{eventually, share_machine};
 
-async fn start() -> (Source, Postgres) {
+pub async fn start() -> (Source, Postgres) {
     (
         Source::start().await,
         Postgres::start().await.expect("PostgreSQL starts"),
@@ -21,7 +21,7 @@ async fn start() -> (Source, Postgres) {
 }
 
 /// Returns a sink for the table `shop`.
-fn shop(source: &Source, server: &Postgres, columns: &[&str]) -> SinkBuilder {
+pub fn shop(source: &Source, server: &Postgres, columns: &[&str]) -> SinkBuilder {
     let columns = columns
         .iter()
         .map(|column| column.parse().expect("a column"))
@@ -36,7 +36,7 @@ fn shop(source: &Source, server: &Postgres, columns: &[&str]) -> SinkBuilder {
     )
 }
 
-async fn rows(server: &Postgres) -> String {
+pub async fn rows(server: &Postgres) -> String {
     server
         .sql("SELECT string_agg(key || '=' || value::text, ' ' ORDER BY key) FROM shop")
         .await

@@ -69,12 +69,18 @@ impl TlsFiles {
         }
     }
 
-    #[allow(clippy::disallowed_methods)] // Simulated nodes don't use TLS.
+    /// Returns the file with the trusted CAs.
+    pub fn ca(&self) -> &Path {
+        &self.ca
+    }
+
+    /// Returns the files that [`identity`](Self::identity) has set.
+    pub fn certificate_and_key(&self) -> Option<(&Path, &Path)> {
+        let (certificate, key) = self.identity.as_ref()?;
+        Some((certificate, key))
+    }
+
     pub(crate) fn read(&self) -> Result<FileContents> {
-        let read = |path: &PathBuf| {
-            std::fs::read(path)
-                .map_err(|error| Error::invalid(format!("can't read {}: {error}", path.display())))
-        };
         let mut contents = FileContents {
             ca: read(&self.ca)?,
             ..FileContents::default()
@@ -98,12 +104,7 @@ impl TlsFiles {
         let mut identity = None;
         if let Some((certificate_path, key_path)) = &self.identity {
             let chain = certificates(certificate_path, &contents.certificate)?;
-            let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|_| {
-                unusable(
-                    key_path,
-                    "it contains no unencrypted private key in PEM format",
-                )
-            })?;
+            let key = private_key(key_path, &contents.key)?;
             let path = certificate_path.clone();
             identity = Some(TlsIdentity { path, chain, key });
         }
@@ -133,7 +134,37 @@ pub(crate) fn certificates(path: &Path, content: &[u8]) -> Result<Vec<Certificat
     }
 }
 
-pub(crate) fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
+fn private_key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(content)
+        .map_err(|_| unusable(path, "it contains no unencrypted private key in PEM format"))
+}
+
+#[allow(clippy::disallowed_methods)] // Simulated nodes don't use TLS.
+fn read(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path)
+        .map_err(|error| Error::invalid(format!("can't read {}: {error}", path.display())))
+}
+
+/// Reads the certificates in a file.
+///
+/// # Errors
+///
+/// `Invalid` if the file can't be read, or has no certificate.
+pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    certificates(path, &read(path)?)
+}
+
+/// Reads the private key in a file.
+///
+/// # Errors
+///
+/// `Invalid` if the file can't be read, or has no unencrypted key.
+pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>> {
+    private_key(path, &read(path)?)
+}
+
+/// Returns the error for a file that can't be used for TLS.
+pub fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
     Error::invalid(format!("can't use {} for TLS: {reason}", path.display()))
 }
 

@@ -39,6 +39,6 @@ pub use {
 };
 pub use {
     connector::{ClientSocket, Connector, Dial, connection_error},
-    files::{TlsFiles, provider},
+    files::{TlsFiles, provider, read_certificates, read_private_key, unusable},
     racing::first_success,
 };

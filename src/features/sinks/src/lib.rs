@@ -27,6 +27,8 @@ pub use postgres::{Column, Table};
 pub struct Options {
     /// The password for PostgreSQL, the password or token for NATS, or a webhook's signing secrets, separated by spaces.
     pub secret: Option<String>,
+    /// Whether other users of the machine can't see the URL. Only then may PostgreSQL's URL contain a password.
+    pub is_url_secret: bool,
     /// The trusted CAs and the client's certificate. Setting them requires TLS. By default, the system's CAs are trusted.
     pub tls: Option<TlsFiles>,
     /// PostgreSQL: the tables. The default is one table with the sink's name, in which `_` replaces `-`.
@@ -101,24 +103,30 @@ impl Options {
         if let Some(files) = &self.tls {
             return files.client_config();
         }
-        let system = rustls_native_certs::load_native_certs();
-        for error in &system.errors {
-            tracing::warn!(%error, "can't read some of the system's CA certificates");
-        }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(system.certs);
         let builder = ClientConfig::builder_with_provider(kvorum_tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| Error::invalid(format!("can't set up TLS: {error}")))?;
-        Ok(builder.with_root_certificates(roots).with_no_client_auth())
+        Ok(builder
+            .with_root_certificates(system_roots())
+            .with_no_client_auth())
     }
+}
+
+fn system_roots() -> RootCertStore {
+    let system = rustls_native_certs::load_native_certs();
+    for error in &system.errors {
+        tracing::warn!(%error, "can't read some of the system's CA certificates");
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(system.certs);
+    roots
 }
 
 /// Returns the target for a URL, without connecting to it.
 ///
 /// | Target | URL |
 /// | --- | --- |
-/// | PostgreSQL | `postgres://USER@HOST:PORT/DATABASE`, or `postgresql://…` |
+/// | PostgreSQL | `postgres://USER@HOST:PORT/DATABASE`, or another connection string of `psql` |
 /// | NATS JetStream | `nats://USER@HOST:PORT`, or `tls://…`; several URLs are separated by commas |
 /// | a webhook | `https://HOST/PATH`, or `http://…` |
 ///
@@ -126,7 +134,11 @@ impl Options {
 ///
 /// `Invalid` if the URL is malformed or contains a password, or if the options don't suit the target.
 pub fn open(url: &str, options: Options) -> Result<Box<dyn Target>> {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+    let scheme = if postgres::has_keywords(url) {
+        "postgres"
+    } else {
+        url.split_once("://").map_or("", |(scheme, _)| scheme)
+    };
     let Some(kind) = TargetKind::of_scheme(scheme) else {
         return Err(Error::invalid(
             "unknown kind of target: the URL must begin with postgres://, nats://, tls://, https:// or http://. \
@@ -169,6 +181,7 @@ mod tests {
             "postgres://ada:hunter2@db/shop",
             "postgres://ada@db/shop?password=hunter2",
             "postgres://ada:hunter2@db:port/shop",
+            "host=db password=hunter2",
             "nats://one,nats://ada:hunter2@two",
             "https://ada:hunter2@host/",
             "http://hunter2@host/",

@@ -12,7 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
 use kvorum_types::{Error, Result, error_chain, printable};
-use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
+use reqwest::header::{CONTENT_TYPE, DATE, HeaderMap, RETRY_AFTER};
 use reqwest::{Client, Response, StatusCode, redirect};
 use standardwebhooks::{
     HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook as Signer,
@@ -129,17 +129,27 @@ fn check_status(response: &Response, event: &str) -> Result<()> {
         ))),
         // Proxies answer 404 while a service is being deployed.
         404 | 408 | 409 | 425 | 429 | 500..=599 => {
-            let seconds = response
-                .headers()
-                .get(RETRY_AFTER)
-                .and_then(|value| value.to_str().ok()?.parse().ok());
-            let pause = Duration::from_secs(seconds.unwrap_or(0)).min(MAX_RETRY_AFTER);
-            Err(Error::unavailable(message).retry_after(pause))
+            let pause = requested_pause(response.headers(), SystemTime::now());
+            Err(Error::unavailable(message).retry_after(pause.unwrap_or_default()))
         }
         _ => Err(Error::invalid(format!(
             "{message}. Nothing was skipped. Check the URL, the signing secret and the receiver's log"
         ))),
     }
+}
+
+/// Reads `Retry-After`, which is a number of seconds or a date. A date is compared with the receiver's own clock if the
+/// response has one, because the two clocks can differ.
+fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    let pause = match text(RETRY_AFTER)?.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => date(RETRY_AFTER)?
+            .duration_since(date(DATE).unwrap_or(now))
+            .ok()?,
+    };
+    Some(pause.min(MAX_RETRY_AFTER))
 }
 
 #[async_trait]
@@ -244,6 +254,29 @@ impl Target for Webhook {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_after_is_a_number_of_seconds_or_a_date() {
+        let now = httpdate::parse_http_date("Sun, 01 Mar 2026 10:00:00 GMT").unwrap();
+        let slow_clock = Some("Sun, 01 Mar 2026 09:00:00 GMT");
+        for (retry_after, date, expected_s) in [
+            ("7", slow_clock, Some(7)),
+            ("86400", None, Some(300)),
+            ("Sun, 01 Mar 2026 10:00:20 GMT", None, Some(20)),
+            ("Sunday, 01-Mar-26 10:00:20 GMT", None, Some(20)),
+            ("Sun Mar  1 10:00:20 2026", None, Some(20)),
+            ("Sun, 01 Mar 2026 09:00:20 GMT", slow_clock, Some(20)),
+            ("Mon, 02 Mar 2026 10:00:00 GMT", None, Some(300)),
+            ("Sun, 01 Mar 2026 09:00:20 GMT", None, None),
+            ("soon", None, None),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(RETRY_AFTER, retry_after.parse().unwrap());
+            headers.extend(date.map(|date| (DATE, date.parse().unwrap())));
+            let expected = expected_s.map(Duration::from_secs);
+            assert_eq!(requested_pause(&headers, now), expected, "{retry_after}");
+        }
+    }
 
     /// The expected value is from Python's `hmac`.
     #[test]

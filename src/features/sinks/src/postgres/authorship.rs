@@ -3,14 +3,11 @@
 //! With each row, the sink writes a hash of its own name, the key and the value. Other writers leave this column null or
 //! outdated. The rows that existed when the column was added have a 0: they may be updated, but a rebuild doesn't trust them.
 
-use std::pin::pin;
-
-use futures::TryStreamExt;
 use kvorum_client::sink::ForeignRows;
 use kvorum_types::{Error, Result};
 
 use super::columns::{ROW_HASH, TableColumns, storable};
-use super::connection::{Connection, TABLE_TIMEOUT, get, within};
+use super::connection::{Connection, get};
 use super::layout::Layout;
 use super::verify::is_same_json;
 
@@ -84,10 +81,8 @@ pub async fn find_foreign_rows(
     }
 
     let query = queries.join(" UNION ALL ") + " ORDER BY 1";
-    let no_parameters: [i32; 0] = [];
-    let request = connection.client.query_raw(&query, no_parameters);
-    let mut rows = pin!(within(TABLE_TIMEOUT, request).await?);
-    while let Some(row) = within(TABLE_TIMEOUT, rows.try_next()).await? {
+    let mut rows = connection.scan(&query).await?;
+    while let Some(row) = rows.next_row().await? {
         let key: Vec<u8> = get(&row, 0)?;
         let value = get::<Option<String>>(&row, 1)?.unwrap_or_default();
         let matches =
@@ -99,6 +94,5 @@ pub async fn find_foreign_rows(
 
 async fn has_row(connection: &Connection, table: &str, condition: &str) -> Result<bool> {
     let query = format!("SELECT EXISTS (SELECT FROM {table} WHERE {condition})");
-    let row = within(TABLE_TIMEOUT, connection.client.query_one(&query, &[])).await?;
-    get(&row, 0)
+    connection.aggregate(&query).await
 }

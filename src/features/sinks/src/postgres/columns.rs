@@ -7,7 +7,7 @@
 
 use kvorum_types::{Error, Result};
 
-use super::connection::{Connection, TABLE_TIMEOUT, get, within};
+use super::connection::{Connection, get};
 use super::layout::{Column, FIXED_COLUMNS};
 
 const COMMENT_PREFIX: &str = "kvorum: ";
@@ -15,6 +15,17 @@ const COMMENT_PREFIX: &str = "kvorum: ";
 pub const EXACT_VALUE: &str = "value_bytes";
 /// The column by which the sink recognises its own rows: see [`authorship`](super::authorship).
 pub const ROW_HASH: &str = "kvorum_hash";
+
+/// The dates and times that have only one reading, as a regular expression of PostgreSQL that ignores case and spaces.
+///
+/// PostgreSQL accepts more, and would store another time than the text means: `now` changes, `3.4.26` is in 2003,
+/// `IST` is Israel's time, `UTC+3` is three hours behind UTC, and `GMT+0100` is 100 hours behind.
+const UNAMBIGUOUS_TIME: &str = r"(?xi) ^\s* (?: -?infinity |
+    (?: \d{4}-\d\d?-\d\d? | \d{4}/\d\d?/\d\d? | \d{8}
+      | (?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,?\s+)? (?: \d\d?[\s-][a-z]{3,9}[\s-] | [a-z]{3,9}\s\d\d?,?\s ) \d{4} )
+    (?: (?:T|\s+) (?: \d\d?:\d\d (?::\d\d(?:\.\d+)?)? (?:\s?[ap]m(?!-))? | \d{4} (?:\d\d(?:\.\d+)?)? ) )?
+    (?: \s* (?: Z | UTC | GMT | [+-]\d\d?(?::\d\d){0,2} | [+-]\d{4} ) | \s+ [a-z]+(?:/[a-z_-]+)+ )?
+    ) \s*$";
 
 /// The optional columns of a table.
 #[derive(Default)]
@@ -57,16 +68,47 @@ impl TableColumns {
     }
 }
 
-/// Returns the SQL that computes a typed column from the column `value`.
-pub fn expression(Column { kind, path, .. }: &Column) -> String {
-    let field = format!("jsonb_path_query_first(value, {})", literal(path));
-    let text = format!("({field} #>> '{{}}')");
-    match *kind {
-        "jsonb" => field,
+/// Returns the SQL that computes a typed column from the column `value`. It fails if the field doesn't suit the type.
+pub fn expression(column: &Column) -> String {
+    let (kind, text) = (column.kind, field_text(column));
+    if let Some(is_ambiguous) = is_ambiguous(column) {
+        return format!(
+            "(CASE WHEN {is_ambiguous} THEN 'not an ISO 8601 time' ELSE {text} END)::{kind}"
+        );
+    }
+    match kind {
+        "jsonb" => field(column),
         // JSON doesn't distinguish 3.0 from 3. A direct cast of the number would round 3.5.
         "integer" | "bigint" => format!("trim_scale({text}::numeric)::text::{kind}"),
         _ => format!("{text}::{kind}"),
     }
+}
+
+/// Returns the SQL condition that a typed column matches the column `value`.
+pub fn is_current(column: &Column) -> String {
+    let is_equal = format!(
+        "\"{}\" IS NOT DISTINCT FROM {}",
+        column.name,
+        expression(column)
+    );
+    match is_ambiguous(column) {
+        Some(is_ambiguous) => format!("CASE WHEN {is_ambiguous} THEN false ELSE {is_equal} END"),
+        None => is_equal,
+    }
+}
+
+/// For a column of dates or times, returns the SQL condition that its field is not an [`UNAMBIGUOUS_TIME`].
+fn is_ambiguous(column: &Column) -> Option<String> {
+    matches!(column.kind, "date" | "timestamptz")
+        .then(|| format!("{} !~ {}", field_text(column), literal(UNAMBIGUOUS_TIME)))
+}
+
+fn field(column: &Column) -> String {
+    format!("jsonb_path_query_first(value, {})", literal(&column.path))
+}
+
+fn field_text(column: &Column) -> String {
+    format!("({} #>> '{{}}')", field(column))
 }
 
 /// Adds a typed column and fills it, unless it exists.
@@ -100,17 +142,15 @@ pub async fn add(connection: &Connection, table: &str, column: &Column) -> Resul
            SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED"#,
         literal(&definition)
     );
-    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements))
-        .await
-        .map_err(|error| {
-            Error::new(
-                error.kind,
-                format!(
-                    "can't add the column {name} to the table {table}: {}",
-                    error.message
-                ),
-            )
-        })
+    connection.change_table(&statements).await.map_err(|error| {
+        Error::new(
+            error.kind,
+            format!(
+                "can't add the column {name} to the table {table}: {}",
+                error.message
+            ),
+        )
+    })
 }
 
 /// Returns a text as a string constant of SQL.

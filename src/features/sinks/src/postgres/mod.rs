@@ -16,10 +16,13 @@
 mod authorship;
 mod columns;
 mod connection;
+mod encoding;
+mod failure;
 mod foreign_keys;
 mod layout;
 mod rows;
 mod schema;
+mod server;
 mod verify;
 
 use kvorum_client::sink::{
@@ -28,9 +31,11 @@ use kvorum_client::sink::{
 use kvorum_types::{Result, limits};
 
 use crate::{Options, errors};
-use connection::{Connection, Server, get};
+use connection::{Connection, get};
 use layout::Layout;
 pub use layout::{Column, Table};
+pub use server::has_keywords;
+use server::{Purpose, Server};
 
 /// Large batches spread the cost of a commit.
 const BATCH_EVENTS: usize = 16_384;
@@ -81,7 +86,7 @@ async fn read_checkpoint(connection: &Connection, sink: &SinkInfo) -> Result<Opt
 #[async_trait]
 impl Target for Postgres {
     fn describe(&self) -> String {
-        self.server.address.clone()
+        self.server.describe()
     }
 
     fn options(&self) -> TargetOptions {
@@ -94,7 +99,7 @@ impl Target for Postgres {
     async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
         self.session = None;
         let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
-        let connection = self.server.connect(&self.options, sink).await?;
+        let connection = self.server.connect(sink, Purpose::Write).await?;
         connection.terminate_other_writers().await?;
         connection.begin().await?;
         let state = schema::prepare(&connection, &layout, sink).await?;
@@ -148,24 +153,22 @@ impl Target for Postgres {
 
     async fn find_foreign_rows(&mut self, sink: &SinkInfo, rows: &mut ForeignRows) -> Result<()> {
         let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
-        let connection = self.server.connect(&self.options, sink).await?;
+        let connection = self.server.connect(sink, Purpose::Write).await?;
+        connection.begin_reading().await?;
         authorship::find_foreign_rows(&connection, &layout, rows).await
     }
 
     async fn count_rows(&mut self, sink: &SinkInfo) -> Result<Option<u64>> {
         let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
-        let connection = self.server.connect(&self.options, sink).await?;
+        let connection = self.server.connect(sink, Purpose::Write).await?;
+        connection.begin_reading().await?;
         schema::count_rows(&connection, &layout).await.map(Some)
     }
 
     async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
         let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
-        verify::compare(
-            &self.server.connect(&self.options, sink).await?,
-            &layout,
-            sink,
-            comparison,
-        )
-        .await
+        let connection = self.server.connect(sink, Purpose::Read).await?;
+        connection.begin_reading().await?;
+        verify::compare(&connection, &layout, sink, comparison).await
     }
 }

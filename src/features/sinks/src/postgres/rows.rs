@@ -15,18 +15,19 @@
 //!
 //! No statement changes a [foreign row](super::authorship). If one is in the way, the batch fails.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use itertools::Itertools;
 use kvorum_client::sink::{ForeignRows, SinkBatch, SinkEvent};
 use kvorum_types::{Error, Result, printable};
 use tokio_postgres::error::SqlState;
 
-use super::authorship;
 use super::columns::{EXACT_VALUE, ROW_HASH, TableColumns, expression, storable};
-use super::connection::{Connection, REQUEST_TIMEOUT, get, refusal, within};
+use super::connection::{Connection, get};
+use super::failure::RowRefusal;
 use super::foreign_keys::ForeignKey;
 use super::layout::{FIXED_COLUMNS, Layout, Table};
+use super::{authorship, encoding};
 use crate::key_text;
 
 /// Bits of `pg_trigger.tgtype`.
@@ -61,15 +62,8 @@ impl TableChanges<'_> {
     fn violates(&self, code: &SqlState) -> bool {
         self.refused
             .iter()
-            .any(|(_, refusal)| refusal.code.as_ref() == Some(code))
+            .any(|(_, refusal)| refusal.code == *code)
     }
-}
-
-/// Why PostgreSQL has refused a row.
-#[derive(Clone)]
-struct RowRefusal {
-    reason: String,
-    code: Option<SqlState>,
 }
 
 type RefusedRow<'a> = (&'a SinkEvent, RowRefusal);
@@ -81,8 +75,23 @@ pub async fn write(
     batch: &SinkBatch<'_>,
     events: &[SinkEvent],
 ) -> Result<()> {
+    // A key that the database can't store has no row, so there is nothing to delete.
+    let missing = encoding::missing_characters(connection, events).await?;
+    let (changes, unstorable): (Vec<_>, Vec<_>) = last_changes(events)
+        .into_iter()
+        .partition(|event| is_storable(&event.change.key, &missing));
+    for event in unstorable {
+        if event.change.value.is_some() {
+            let reason = format!(
+                "the database's encoding {} lacks a character of the key",
+                connection.encoding
+            );
+            batch.refuse(event, &reason).await?;
+        }
+    }
+
     let mut tables = Vec::new();
-    for (table, changes) in layout.tables.iter().zip(group(layout, events)?) {
+    for (table, changes) in layout.tables.iter().zip(group(layout, &changes)?) {
         if changes.count() > 0 {
             tables.push((TableWriter::lock(connection, layout, table).await?, changes));
         }
@@ -127,15 +136,24 @@ async fn apply_in_valid_order(tables: &mut [(TableWriter<'_>, TableChanges<'_>)]
     Ok(())
 }
 
-/// Returns the last change of each key, for each table of the layout. Written rows keep the order of their events.
-fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChanges<'a>>> {
-    let mut tables = vec![TableChanges::default(); layout.tables.len()];
+/// Returns the last change of each key, in the order of the events.
+fn last_changes(events: &[SinkEvent]) -> Vec<&SinkEvent> {
     let mut changed: HashSet<&[u8]> = HashSet::new();
-    for event in events.iter().rev() {
+    let mut last: Vec<&SinkEvent> = events.iter().rev().collect();
+    last.retain(|&event| changed.insert(&event.change.key));
+    last.reverse();
+    last
+}
+
+fn is_storable(key: &[u8], missing: &BTreeSet<char>) -> bool {
+    missing.is_empty() || !key_text(key).contains(|character| missing.contains(&character))
+}
+
+/// Returns the changes of each table of the layout.
+fn group<'a>(layout: &Layout, events: &[&'a SinkEvent]) -> Result<Vec<TableChanges<'a>>> {
+    let mut tables = vec![TableChanges::default(); layout.tables.len()];
+    for &event in events {
         let key = &event.change.key[..];
-        if !changed.insert(key) {
-            continue;
-        }
         let no_table =
             || Error::invalid(format!("there is no table for the key {}", printable(key)));
         let table = &mut tables[layout.table_of(key).ok_or_else(no_table)?];
@@ -144,9 +162,6 @@ fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChange
         } else {
             table.deleted.push(key_text(key));
         }
-    }
-    for table in &mut tables {
-        table.written.reverse();
     }
     Ok(tables)
 }
@@ -215,11 +230,7 @@ impl<'a> TableWriter<'a> {
             self.table,
             authorship::may_change(self.layout)
         );
-        let deleted_rows = within(
-            REQUEST_TIMEOUT,
-            self.connection.client.execute(&statement, &[&keys]),
-        )
-        .await?;
+        let deleted_rows = self.connection.execute(&statement, &[&keys]).await?;
         if deleted_rows < keys.len() as u64 {
             self.check_not_foreign(keys).await?;
         }
@@ -371,28 +382,6 @@ impl<'a> TableWriter<'a> {
         if rows.is_empty() {
             return Ok(None);
         }
-        self.connection.run("SAVEPOINT attempt").await?;
-        let attempt = async {
-            let Err(error) = self.upsert(rows).await else {
-                return Ok(None);
-            };
-            let code = error.code().cloned();
-            match refusal(&error) {
-                Some(reason) => Ok(Some(RowRefusal { reason, code })),
-                None => Err(error),
-            }
-        };
-        let refusal = within(REQUEST_TIMEOUT, attempt).await?;
-        let end = if refusal.is_some() {
-            "ROLLBACK TO attempt; RELEASE attempt"
-        } else {
-            "RELEASE attempt"
-        };
-        self.connection.run(end).await?;
-        Ok(refusal)
-    }
-
-    async fn upsert(&self, rows: &[&SinkEvent]) -> Result<u64, tokio_postgres::Error> {
         let keys = keys_of(rows);
 
         // Each column is sent as an array with one element per row. Two of the arrays are usually all null:
@@ -419,17 +408,18 @@ impl<'a> TableWriter<'a> {
             .collect();
         let are_new = rows.iter().all(|row| row.snapshot);
         let statement = self.upsert_statement(are_new);
-        self.connection
-            .client
-            .execute(
+        let outcome = self
+            .connection
+            .attempt(
                 &statement,
                 &[&keys, &values, &replaced, &timestamps, &key_bytes],
             )
-            .await
+            .await?;
+        Ok(outcome.err())
     }
 
     /// Returns a statement that updates the existing rows, and inserts the others. Its parameters are the five arrays of
-    /// `upsert`. `are_new` means that the table has no row for any of the keys.
+    /// `try_write`. `are_new` means that the table has no row for any of the keys.
     fn upsert_statement(&self, are_new: bool) -> String {
         let table = &self.table;
         let names = self

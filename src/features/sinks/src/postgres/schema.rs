@@ -17,7 +17,7 @@
 use kvorum_client::sink::{SinkInfo, TargetState};
 use kvorum_types::{Error, Result};
 
-use super::connection::{Connection, LOCK_CLASS, TABLE_TIMEOUT, get, within};
+use super::connection::{Connection, LOCK_CLASS, get};
 use super::layout::{FIXED_COLUMNS, Layout, Table};
 use super::{authorship, columns};
 use crate::errors;
@@ -131,7 +131,7 @@ pub async fn clear(connection: &Connection, layout: &Layout) -> Result<()> {
         .map(|table| format!("DELETE FROM {table};"))
         .collect::<String>();
     let statements = deletions + "SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED";
-    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await?;
+    connection.change_table(&statements).await?;
     add_columns(connection, layout).await
 }
 
@@ -200,8 +200,7 @@ pub async fn count_rows(connection: &Connection, layout: &Layout) -> Result<u64>
         let name = table.quoted();
         if connection.has_table(&name).await? {
             let query = format!("SELECT count(*) FROM {name}");
-            let row = within(TABLE_TIMEOUT, connection.client.query_one(&query, &[])).await?;
-            count += get::<i64>(&row, 0)?.cast_unsigned();
+            count += connection.aggregate::<i64>(&query).await?.cast_unsigned();
         }
     }
     Ok(count)

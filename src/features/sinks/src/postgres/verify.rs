@@ -4,33 +4,26 @@
 //! *digest*, a hash of their meaning.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 
-use futures::TryStreamExt;
 use itertools::Itertools;
 use kvorum_client::sink::{Comparison, SinkInfo};
 use kvorum_types::{Error, Result};
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::columns::{TableColumns, expression, storable};
-use super::connection::{Connection, TABLE_TIMEOUT, TIME_FORMAT, get, within};
+use super::columns::{TableColumns, is_current, storable};
+use super::connection::{Connection, get};
 use super::layout::Layout;
 use super::schema;
 use crate::key_text;
 
-/// Passes all rows of one snapshot of the tables to `comparison`, in key order.
+/// Passes all rows in the snapshot of the current transaction to `comparison`, in key order.
 pub async fn compare(
     connection: &Connection,
     layout: &Layout,
     sink: &SinkInfo,
     comparison: &mut Comparison,
 ) -> Result<()> {
-    connection
-        .run(&format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {TIME_FORMAT}"
-        ))
-        .await?;
     let stored = schema::read_sink(connection, sink).await?;
     if let Some(reason) = stored.as_ref().and_then(|stored| stored.mismatch(layout)) {
         return Err(Error::invalid(reason));
@@ -40,15 +33,8 @@ pub async fn compare(
         .await?;
 
     let query = all_rows(connection, layout).await?;
-    let no_parameters: [i32; 0] = [];
-    let mut rows = pin!(
-        within(
-            TABLE_TIMEOUT,
-            connection.client.query_raw(&query, no_parameters)
-        )
-        .await?
-    );
-    while let Some(row) = within(TABLE_TIMEOUT, rows.try_next()).await? {
+    let mut rows = connection.scan(&query).await?;
+    while let Some(row) = rows.next_row().await? {
         let key: Vec<u8> = get(&row, 0)?;
         let text: String = get(&row, 1)?;
         let table: i32 = get(&row, 2)?;
@@ -75,13 +61,9 @@ async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
         let listed = layout.columns_of(table);
         let table = table.quoted();
         let typed = TableColumns::read(connection, &table, &listed).await?.typed;
-        let checks = typed.iter().map(|column| {
-            format!(
-                " AND \"{}\" IS NOT DISTINCT FROM {}",
-                column.name,
-                expression(column)
-            )
-        });
+        let checks = typed
+            .iter()
+            .map(|column| format!(" AND {}", is_current(column)));
         queries.push(format!(
             "SELECT coalesce(key_bytes, convert_to(key, 'UTF8')), key, {index}, value::text, true{} FROM {table}",
             checks.collect::<String>()

@@ -11,8 +11,8 @@ const MAX_SECRET_BYTES: usize = 64 * 1024;
 
 #[derive(clap::Args, Debug)]
 pub struct TargetArgs {
-    /// The target: `postgres://USER@HOST/DATABASE`, `kvorum://HOST:PORT`, `nats://HOST:PORT`, or a webhook at
-    /// `https://HOST/PATH`. By default, the URL is read from KVORUM_TO.
+    /// The target: `postgres://USER@HOST/DATABASE` or another connection string of psql, `kvorum://HOST:PORT`,
+    /// `nats://HOST:PORT`, or a webhook at `https://HOST/PATH`. By default, the URL is read from KVORUM_TO.
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// A file with the target's URL. Use this or KVORUM_TO if the URL is a secret, because other users can see arguments.
@@ -87,6 +87,7 @@ impl TargetArgs {
             .transpose()?;
         Ok(Options {
             secret: secret.or_else(|| context::variable("KVORUM_TO_SECRET")),
+            is_url_secret: self.to.is_none(),
             tls: TlsFiles::from_options(
                 self.to_tls_ca.clone(),
                 self.to_tls_cert.clone(),
