@@ -17,7 +17,7 @@ pub fn imports(data: &[u8]) -> bool {
     };
     match kind % 4 {
         0 => {
-            let dialects = [b',', b';'].map(|delimiter| csv::Dialect {
+            let dialects = (*b",;").map(|delimiter| csv::Dialect {
                 delimiter,
                 has_quoting: kind & 4 == 0,
                 keeps_spaces: kind & 8 != 0,
