@@ -114,7 +114,7 @@ impl TlsArgs {
 
 /// Parses a time limit with its unit, from 1 ms to [`MAX_DEADLINE_MS`].
 pub fn deadline(text: &str) -> std::result::Result<Duration, String> {
-    let time = humantime::parse_duration(text)
+    let time = crate::settings::duration(text)
         .map_err(|error| format!("{error}; give a number and a unit, such as 500ms, 10s or 2m"))?;
     let limit = Duration::from_millis(MAX_DEADLINE_MS);
     if time < Duration::from_millis(1) || time > limit {

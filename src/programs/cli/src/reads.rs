@@ -46,7 +46,7 @@ pub struct ReadArgs {
 }
 
 fn staleness(text: &str) -> std::result::Result<Duration, String> {
-    let time = humantime::parse_duration(text)
+    let time = crate::settings::duration(text)
         .map_err(|error| format!("{error}; give a number and a unit, such as 500ms, 5s or 2m"))?;
     let limit = Duration::from_millis(limits::MAX_STALENESS_MS);
     if time < Duration::from_millis(1) || time > limit {

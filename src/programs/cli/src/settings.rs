@@ -1,10 +1,11 @@
-//! Reads environment variables and paths as people write them.
+//! Reads environment variables, paths and durations as people write them.
 //!
 //! An empty variable counts as not set, and white space around a value is ignored. A path can begin with `~`, which
 //! only shells would expand.
 
 use std::any::TypeId;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, Resettable, TypedValueParser};
 use clap::error::{ContextKind, ContextValue};
@@ -119,4 +120,28 @@ pub fn secret_variable(name: &str) -> Option<String> {
 pub fn list(items: Option<Vec<String>>) -> Vec<String> {
     let items = items.iter().flatten().map(|item| item.trim().to_owned());
     items.filter(|item| !item.is_empty()).collect()
+}
+
+/// Parses a duration with its units, such as `1h30m`.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    // This is the only unit with a capital letter, and the library reads it as months.
+    if text.contains('M') {
+        return Err("M can mean minutes or months: write m or months".to_owned());
+    }
+    Ok(duration)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_capital_m_is_not_read_as_months() {
+        assert_eq!(duration("1h30m"), Ok(Duration::from_mins(90)));
+        assert!(duration("1month").is_ok());
+        for text in ["30M", "1h 30 M"] {
+            assert!(duration(text).is_err_and(|error| error.contains("minutes or months")));
+        }
+    }
 }

@@ -35,8 +35,22 @@ impl Header {
         (0..self.names.len()).filter(is_similar).collect()
     }
 
+    fn named_columns(&self) -> usize {
+        self.names.iter().filter(|name| !name.is_empty()).count()
+    }
+
     fn is_wide(&self) -> bool {
-        self.names.iter().filter(|name| !name.is_empty()).count() > 1
+        self.named_columns() > 1
+    }
+
+    /// Whether this row can be a title that merely mentions the key column, such as `Sorted by,id,,`.
+    fn may_be_title(&self) -> bool {
+        !self.is_wide() || self.names.iter().any(String::is_empty)
+    }
+
+    fn is_title_of(&self, next: &Self) -> bool {
+        let is_same_table = !self.is_wide() || self.dialect.delimiter == next.dialect.delimiter;
+        is_same_table && next.named_columns() > self.named_columns()
     }
 
     fn error(&self, problem: &str) -> ReadError {
@@ -97,12 +111,14 @@ pub fn find(input: &mut LineReader, key: Option<&str>, dialects: &[Dialect]) -> 
                 let reason = format!("the separator can be {one:?} or {other:?}: set --delimiter");
                 return Err(bad_line(first.line, reason));
             }
-            // A row with only the name of the key column is a title if the next row has this name, too, and others.
-            (Some(row), _) if row.is_wide() || found.is_none() => found = Some(row),
+            // A row is a title if the next one has the name of the key column, too, and more other names.
+            (Some(row), _) if found.as_ref().is_none_or(|title| title.is_title_of(&row)) => {
+                found = Some(row);
+            }
             _ if found.is_some() => break,
             _ => {}
         }
-        if found.as_ref().is_some_and(Header::is_wide) {
+        if found.as_ref().is_some_and(|row| !row.may_be_title()) {
             break;
         }
     }

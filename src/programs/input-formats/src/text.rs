@@ -21,9 +21,26 @@ pub fn decode(file: Source) -> io::Result<Source> {
         return Err(io::Error::other(format!("it is {format}")));
     }
     let mut decoder = DecodeReaderBytesBuilder::new();
-    Ok(Box::new(
-        decoder.utf8_passthru(true).strip_bom(true).build(file),
-    ))
+    let text = Box::new(decoder.utf8_passthru(true).strip_bom(true).build(file));
+    match start[..] {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Ok(Box::new(Undamaged(text))),
+        _ => Ok(text),
+    }
+}
+
+/// Fails where the decoder has replaced malformed UTF-16.
+struct Undamaged(Source);
+
+impl Read for Undamaged {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        match memchr::memmem::find(&buffer[..length], "\u{fffd}".as_bytes()) {
+            None => Ok(length),
+            Some(_) => Err(io::Error::other(
+                "it is in UTF-16, and is damaged or cut off",
+            )),
+        }
+    }
 }
 
 /// Names the compression in errors.

@@ -39,7 +39,7 @@ pub struct Args {
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// How long the certificate is valid, such as 90d. [default: 10 years for the CA, otherwise 1 year]
-    #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = crate::settings::duration)]
     lifetime: Option<Duration>,
     /// Replace an existing certificate and its key.
     #[arg(long, global = true)]

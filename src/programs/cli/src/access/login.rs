@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(value_name = "USER")]
     name: String,
     /// How long the token is valid. The maximum is 30d.
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::settings::duration)]
     lifetime: Duration,
 }
 

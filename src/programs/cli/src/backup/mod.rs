@@ -119,7 +119,7 @@ pub enum Command {
         #[command(flatten)]
         location: LocationArgs,
         /// Keep what is needed to restore any state of this period, such as 7d. The newest full backup is always kept.
-        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
         keep: Duration,
         /// Only show what would be deleted.
         #[arg(long)]

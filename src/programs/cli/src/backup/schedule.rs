@@ -19,16 +19,16 @@ pub struct Args {
     #[command(flatten)]
     location: LocationArgs,
     /// The time between two backups. The cluster keeps the changes since the last one, whatever its retention is.
-    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = crate::settings::duration)]
     every: Duration,
     /// The time between two full backups. All other backups are incremental.
-    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = crate::settings::duration)]
     full_every: Duration,
     /// Keep what is needed to restore any state of this period, and delete older backups. [default: keep all]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
     keep: Option<Duration>,
     /// If this process stops, how long the cluster still keeps the changes after the next backup was due.
-    #[arg(long, value_name = "TIME", default_value = "3d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "3d", value_parser = crate::settings::duration)]
     protect_for: Duration,
     /// Create and prune backups once, and exit. Use this with cron, and set --every to the interval of the job.
     #[arg(long)]

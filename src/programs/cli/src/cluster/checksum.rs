@@ -40,7 +40,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
 pub struct Args {
     /// Wait until all replicas of each shard have applied the same log index, but no longer than TIME.
     /// Without TIME, the limit is 30s.
-    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = crate::settings::duration)]
     wait: Option<Duration>,
 }
 

@@ -72,7 +72,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
     /// How long a node must be down before its replicas are replaced, such as `5m`; at least `5s`.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
     grace: Option<Duration>,
     /// The maximum number of shards whose replicas are moved or replaced at the same time. 0 pauses
     /// these changes, automatic splits and merges, and the balancing of leaders.

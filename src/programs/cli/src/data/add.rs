@@ -28,7 +28,7 @@ pub struct Args {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     delta: i64,
     /// Let the counter expire after this time, unless it already has an expiry.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
     ttl: Option<std::time::Duration>,
 }
 

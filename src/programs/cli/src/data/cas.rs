@@ -37,7 +37,7 @@ pub struct Args {
     #[arg(long)]
     delete: bool,
     /// Let the new value expire after this time, from 1ms to 100 years.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "delete")]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration, conflicts_with = "delete")]
     ttl: Option<std::time::Duration>,
     #[command(flatten)]
     expect: ExpectArgs,

@@ -29,7 +29,7 @@ pub enum Command {
     /// Create a lease, and print its ID.
     Grant {
         /// The time to live, such as 10s or 2h. The minimum is 1s.
-        #[arg(value_parser = humantime::parse_duration)]
+        #[arg(value_parser = crate::settings::duration)]
         ttl: Duration,
     },
     /// Renew a lease regularly, until this command is stopped or the lease is lost.

@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
     /// Delete the key after this time, from 1ms to 100 years. A later put replaces the time.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "lease")]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration, conflicts_with = "lease")]
     ttl: Option<std::time::Duration>,
 }
 

@@ -10,6 +10,7 @@ pub mod traces;
 use std::io::IsTerminal;
 
 use clap::ValueEnum;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::DefaultFields;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
@@ -33,7 +34,7 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     let chosen = crate::settings::variable("KVORUM_LOG").and_then(|levels| {
         let warn =
             |error: &_| crate::output::note(format!("warning: KVORUM_LOG is ignored: {error}"));
-        EnvFilter::try_new(levels).inspect_err(warn).ok()
+        parse_levels(&levels).inspect_err(warn).ok()
     });
     let filter = chosen.unwrap_or_else(|| EnvFilter::new("kvorum=info,openraft=error,warn"));
     // At lower levels, this library logs the values of rows.
@@ -56,6 +57,17 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
             .with(traces.layer())
             .try_init(),
     };
+}
+
+fn parse_levels(levels: &str) -> Result<EnvFilter, String> {
+    // The library would read a misspelt level as the name of a module, and log nothing else.
+    let is_valid = |part: &&str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
+    if let Some(part) = levels.split(',').find(|part| !is_valid(part)) {
+        return Err(format!(
+            "unknown level {part:?}; expected error, warn, info, debug, trace or MODULE=LEVEL"
+        ));
+    }
+    EnvFilter::try_new(levels).map_err(|error| error.to_string())
 }
 
 fn log_layer(
@@ -98,6 +110,16 @@ mod tests {
             "{line:?}"
         );
         log
+    }
+
+    #[test]
+    fn a_misspelt_level_does_not_turn_the_log_off() {
+        for levels in ["INFO", "kvorum=debug,warn", "info,"] {
+            assert!(parse_levels(levels).is_ok(), "{levels}");
+        }
+        for levels in ["verbose", "kvorum=debug,inf", "kvorum=verbose"] {
+            assert!(parse_levels(levels).is_err(), "{levels}");
+        }
     }
 
     #[test]

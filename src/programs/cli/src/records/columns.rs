@@ -39,8 +39,8 @@ pub enum DecimalMark {
 pub struct NumberFormat {
     /// Without a mark, numbers have a decimal point, and no separators of thousands.
     pub mark: Option<DecimalMark>,
-    /// Spreadsheets write semicolons in the countries where `1.234` is a whole number.
-    pub has_semicolons: bool,
+    /// In the countries where `1.234` is a whole number, spreadsheets don't separate columns with commas.
+    pub may_have_decimal_commas: bool,
 }
 
 /// Returns a field as JSON text, or a phrase that says why it doesn't have the type.
@@ -65,7 +65,7 @@ fn typed_number(text: &str, format: NumberFormat) -> Result<String, String> {
         Some(DecimalMark::Point) => with_point(),
         Some(DecimalMark::Comma) => with_comma(),
         None => number(text, '.', &[]).filter(|plain| {
-            !format.has_semicolons || with_comma().is_none_or(|other| other == *plain)
+            !format.may_have_decimal_commas || with_comma().is_none_or(|other| other == *plain)
         }),
     };
     found.ok_or_else(|| match (with_point(), with_comma()) {
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_number_is_read_exactly_or_rejected_with_its_readings() {
-        for (text, mark, has_semicolons, expected) in [
+        for (text, mark, may_have_decimal_commas, expected) in [
             (
                 "89490200001234567891.50",
                 None,
@@ -160,7 +160,7 @@ mod tests {
         ] {
             let format = NumberFormat {
                 mark,
-                has_semicolons,
+                may_have_decimal_commas,
             };
             match (to_json(text, DatumType::Number, format), expected) {
                 (Ok(json), Ok(expected)) => assert_eq!(json, expected),

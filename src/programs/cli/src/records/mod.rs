@@ -269,6 +269,9 @@ impl RecordReader {
                     Ok(text) if text.trim() != text => self
                         .notes
                         .add(line, "the spaces around the line are part of the key"),
+                    Ok(text) if text.chars().any(|next| text::invisible(next).is_some()) => self
+                        .notes
+                        .add(line, "the key has a control character or an invisible one"),
                     Ok(_) => {}
                 }
                 self.record(line, RecordId::Text(&text), text.clone())

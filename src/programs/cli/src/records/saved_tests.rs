@@ -90,6 +90,8 @@ fn every_format_can_have_any_line_ends_encoding_and_compression() {
 
         let arguments = format!("a.{extension} {options}");
         assert_error(&arguments, utf_16(text, u16::to_le_bytes), &["UTF-16"]);
+        let marked = utf_16(&format!("\u{feff}{text}"), u16::to_le_bytes);
+        assert_error(&arguments, &marked[..marked.len() - 3], &["cut off"]);
         assert_error(&arguments, b"PK\x03\x04\x14\0", &["spreadsheet"]);
         assert_error(&arguments, b"\x28\xb5\x2f\xfd\0", &["zstd"]);
         let packed = gzip(text.as_bytes());
@@ -111,10 +113,19 @@ fn the_key_column_identifies_the_header_and_its_separator() {
         ",id,name,,\n,1,Zoë,,\n,,,,\n  \n,2,Bob\n",
         "id,name\n1,Zoë,\n2,Bob,\n",
         "id,name\n1,Zoë\n\u{feff}id,name\n2,Bob\n",
+        "id,name\n1,Zoë\nID,Name\n2,Bob\n",
     ] {
         assert_eq!(records("a.csv --key id", text), clean, "{text}");
     }
     assert_eq!(records("a.csv --key ID", CSV), clean);
+    assert_eq!(
+        records("a.csv --key id", "Sorted by:,id,\nid,a,b\n1,2,3\n"),
+        [r#"1={"a":"2","b":"3","id":"1"}"#]
+    );
+    assert_eq!(
+        records("a.csv --key id", "id,name,\nid,Indonesia,\n"),
+        [r#"id={"id":"id","name":"Indonesia"}"#]
+    );
     assert_eq!(
         records("a.csv --key id", "ID,id\n1,2"),
         [r#"2={"ID":"1","id":"2"}"#]
@@ -150,10 +161,21 @@ fn errors_in_tables_name_their_cause_and_line() {
         ),
         (b"id,name\n1,Ada\n2,Smith, J\n", &["line 3", "3 fields"]),
         (b"id,a,b\n1,Ada,\n2,Smith, J,\n", &["line 3", "4 fields"]),
+        (b"id,n\n1,a,\n2,b,c\n", &["line 3", "the header has 2"]),
+        (b"id,n,m\n1,a,b\nid,m,n\n2,B,A\n", &["line 3", "order"]),
         (b"id,,\n1,a,b\n", &["line 2", "column 3", "no name"]),
         (b"```\nid,name\n1,Ada\n```\n", &["line 4", "Markdown"]),
     ] {
         assert_error("a.csv --key id", content, parts);
+    }
+}
+
+#[test]
+fn a_point_is_ambiguous_unless_commas_separate_the_columns() {
+    let arguments = "a.csv --key id --column n:number";
+    for delimiter in [';', '\t', '|'] {
+        let text = format!("id{delimiter}n\n1{delimiter}1.234\n");
+        assert_error(arguments, text, &["1.234 or 1234"]);
     }
 }
 

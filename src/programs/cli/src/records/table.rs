@@ -1,6 +1,7 @@
 //! Converts the rows of a CSV file to JSON objects.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 
 use clap::ValueEnum;
 use itertools::Itertools;
@@ -133,7 +134,7 @@ impl Table {
             types,
             numbers: NumberFormat {
                 mark: options.decimal_mark,
-                has_semicolons: header.dialect.delimiter == b';',
+                may_have_decimal_commas: header.dialect.delimiter != b',',
             },
             has_explicit_quotes: options.quotes.is_some(),
             first_width: None,
@@ -152,8 +153,7 @@ impl Table {
             if row.fields.iter().all(Vec::is_empty) {
                 continue;
             }
-            let names = self.header.names.iter().map(String::as_bytes);
-            if row.fields.len() > 1 && names.eq(row.fields.iter().map(Vec::as_slice)) {
+            if self.repeats_header(&row)? {
                 notes.add(line, "the header is repeated, and was skipped");
                 continue;
             }
@@ -161,6 +161,31 @@ impl Table {
             return object.map(Some).map_err(|reason| bad_line(line, reason));
         }
         Ok(None)
+    }
+
+    /// Returns whether a row is the header of another file that was appended. Fails if its columns have another order,
+    /// because all later rows would be misread.
+    fn repeats_header(&self, row: &Row) -> io::Result<bool> {
+        let names = &self.header.names;
+        let key_name = names[self.key_column].as_bytes();
+        let is_key_name = |field: &Vec<u8>| field.eq_ignore_ascii_case(key_name);
+        if row.fields.len() < 2 || !row.fields.iter().any(is_key_name) {
+            return Ok(false);
+        }
+
+        let lower_case = |name: &[u8]| name.to_ascii_lowercase();
+        let expected = names.iter().map(String::as_bytes).map(lower_case);
+        let found = row.fields.iter().map(Vec::as_slice).map(lower_case);
+        if expected.clone().eq(found.clone()) {
+            return Ok(true);
+        }
+        if expected.sorted().eq(found.sorted()) {
+            return Err(io::Error::other(format!(
+                "line {} repeats the header with another order of the columns: import the rest as a file of its own",
+                row.line
+            )));
+        }
+        Ok(false)
     }
 
     fn object(&mut self, row: Row, notes: &mut Notes) -> Result<RowObject, String> {
@@ -237,7 +262,7 @@ impl Table {
         let all_empty = |texts: &[String]| texts.iter().all(String::is_empty);
         let is_padded = fields.get(names.len()..).is_some_and(all_empty);
         let (fits, expected) = match self.first_width {
-            Some(width) if width > names.len() => (
+            Some(width) if width > names.len() && (is_padded || fields.len() < width) => (
                 is_padded && fields.len() == width,
                 format!("the first row has {width}"),
             ),

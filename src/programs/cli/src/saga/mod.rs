@@ -190,7 +190,7 @@ pub struct ListArgs {
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
     attributes: Vec<(String, String)>,
     /// Only sagas that were started within the last TIME, such as 10m, 2h or 30d.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
     since: Option<std::time::Duration>,
     /// The maximum number of sagas. Lists the most recently started sagas, newest first. Without this option,
     /// the order is undefined.

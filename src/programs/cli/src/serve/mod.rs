@@ -96,7 +96,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_ETCD_QUOTA_MIB", value_name = "MIB")]
     etcd_quota_mib: Option<u64>,
     /// The interval of progress notifications for etcd's idle watchers. At least 100ms. [default: 10m]
-    #[arg(long, env = "KVORUM_ETCD_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "KVORUM_ETCD_PROGRESS_INTERVAL", value_name = "TIME", value_parser = crate::settings::duration)]
     #[serde(deserialize_with = "duration")]
     etcd_progress_interval: Option<Duration>,
     /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
@@ -125,12 +125,12 @@ pub struct Args {
     zone: Option<String>,
     /// For slow or unsteady networks: a node that is silent for almost this long loses its leaderships. From 1s to 10s.
     /// Use the same value on all nodes. [default: 1s]
-    #[arg(long, env = "KVORUM_ELECTION_TIMEOUT", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "KVORUM_ELECTION_TIMEOUT", value_name = "TIME", value_parser = crate::settings::duration)]
     #[serde(deserialize_with = "duration")]
     election_timeout: Option<Duration>,
     /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
     /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
-    #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = crate::settings::duration)]
     #[serde(deserialize_with = "duration")]
     changelog_retention: Option<Duration>,
     /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
@@ -141,7 +141,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_PROTECTED_MIB", value_name = "MIB")]
     protected_mib: Option<u64>,
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
-    #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = crate::settings::duration)]
     #[serde(deserialize_with = "duration")]
     compare_interval: Option<Duration>,
     /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 384. [default: a
@@ -188,7 +188,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_MAX_REQUESTS", value_name = "N")]
     max_requests: Option<u32>,
     /// Log requests that take at least this long, with the reason. [default: 1s]
-    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = crate::settings::duration)]
     #[serde(deserialize_with = "duration")]
     slow_request: Option<Duration>,
     /// With --otlp-endpoint: the share of requests to trace, from 0 to 1, in addition to those that their clients
@@ -200,7 +200,7 @@ pub struct Args {
     #[serde(skip)]
     config: Option<PathBuf>,
     /// For tests: let shards hibernate when no client has used them for this long. [default: 10s]
-    #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = humantime::parse_duration, hide = true)]
+    #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = crate::settings::duration, hide = true)]
     #[serde(skip)]
     hibernate_after: Option<Duration>,
     /// Stop cleanly at the end of standard input, so that the node also stops if its supervisor crashes.
@@ -440,7 +440,7 @@ fn check_cluster_version(version: ClusterVersion) -> Result<()> {
 /// Deserializes a duration with its unit, such as `90m`.
 fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(from)?;
-    humantime::parse_duration(&text)
+    crate::settings::duration(&text)
         .map(Some)
         .map_err(serde::de::Error::custom)
 }

@@ -76,7 +76,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "PREFIX")]
     dead_letters: Option<OsString>,
     /// How long another process waits after this one has stopped responding, from 1s to 5m.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::settings::duration)]
     takeover_after: Duration,
 }
 

@@ -70,7 +70,7 @@ enum ScriptLine {
     PutWithTtl {
         key: OsString,
         value: OsString,
-        #[arg(value_parser = humantime::parse_duration)]
+        #[arg(value_parser = crate::settings::duration)]
         ttl: Duration,
     },
     Delete {
@@ -85,7 +85,7 @@ enum ScriptLine {
         key: OsString,
         #[arg(allow_negative_numbers = true)]
         delta: i64,
-        #[arg(value_parser = humantime::parse_duration)]
+        #[arg(value_parser = crate::settings::duration)]
         ttl: Duration,
     },
     Scan(ScanArgs),
