@@ -94,6 +94,20 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
         .subscribe(SubscribeOptions::all().since(kvorum::client::Since::Scan))
         .expect("valid options");
     assert_denied(all.recv().await, "all keys");
+    let with_foreign = v1::ChangesPageRequest {
+        range: Some(v1::KeyRange {
+            start: "shop/".into(),
+            end: Some("shop0".into()),
+        }),
+        further_ranges: vec![v1::KeyRange {
+            start: "t".into(),
+            end: None,
+        }],
+        up_to_ts: written.commit_ts.0,
+        ..Default::default()
+    };
+    let page = shop.connection().changes_page(with_foreign).await;
+    assert_denied(page, "all keys");
     assert_denied(
         shop.consumers()
             .open("shop", SubscribeOptions::prefix("bank/"))

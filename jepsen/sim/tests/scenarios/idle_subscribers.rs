@@ -87,3 +87,42 @@ fn an_idle_subscription_of_many_shards_sends_few_requests() {
         assert!(received <= written + SECOND, "{:?}", received - written);
     });
 }
+
+#[test]
+fn the_filters_of_a_subscription_share_one_request_for_each_shard() {
+    run(|| async {
+        let prefix = |number: u32| format!("{number:03}/watched/");
+        let cluster = Scenario::start_with_split_keys(1, vec!["050".into()]).await;
+        cluster.pause_placement().await;
+        let client = cluster.client().await;
+        let since = Since::Timestamp(client.timestamp().await.expect("a timestamp"));
+        let all = SubscribeOptions::all().since(since);
+        let options = (0..100).map(prefix).fold(all, SubscribeOptions::and_prefix);
+        let mut changes = client.subscribe(options).expect("valid options");
+        sleep(SECOND).await;
+        cluster.machines[0].take_work();
+
+        // The other keys lie between the filters.
+        let mut expected = Vec::new();
+        for number in [0, 7, 49, 50, 99] {
+            let key = prefix(number) + "key";
+            let other = format!("{number:03}/x");
+            let both = async |txn: kvorum_client::Txn| txn.put(&key, "1").and(txn.put(&other, "1"));
+            client.transact(both).await.expect("written");
+            client.put(&other, "2").await.expect("written");
+            expected.push(vec![key.into_bytes()]);
+        }
+        let mut received = Vec::new();
+        while received.len() < expected.len() {
+            let delivery = changes.next().await.expect("open").expect("an event");
+            if let ChangeEvent::Changes(txn) = delivery.event {
+                received.push(Vec::from_iter(
+                    txn.changes.iter().map(|change| change.key.to_vec()),
+                ));
+            }
+        }
+        assert_eq!(received, expected);
+        let requests = cluster.machines[0].take_work()["changelog_requests"];
+        assert!(requests < 50, "{requests} requests");
+    });
+}

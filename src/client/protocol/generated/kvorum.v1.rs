@@ -1914,7 +1914,7 @@ pub struct Changes {
 /// Reads the changes that one shard committed between two timestamps. Only available in a `Session`. The
 /// client library merges the pages of all shards into one stream. Other clients can use `Changelog.Subscribe`,
 /// which also returns a single stream.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangesPageRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
@@ -1942,6 +1942,9 @@ pub struct ChangesPageRequest {
     /// for concurrent writes.
     #[prost(bool, tag = "8")]
     pub new_changes: bool,
+    /// Further requested keys: up to 99 ranges after `range`, in key order and without overlaps.
+    #[prost(message, repeated, tag = "9")]
+    pub further_ranges: ::prost::alloc::vec::Vec<KeyRange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangesPageReply {
@@ -1952,8 +1955,8 @@ pub struct ChangesPageReply {
     /// these timestamps can be committed later.
     #[prost(uint64, tag = "2")]
     pub through_ts: u64,
-    /// The keys covered by this reply. It ends early at the end of the shard, and if one transaction has too many
-    /// changes for a reply. Request the other keys separately.
+    /// The reply covers the requested keys in this range. It can end early, for example at the end of the shard, or if
+    /// one transaction has too many changes for a reply. Request the other keys separately.
     #[prost(message, optional, tag = "3")]
     pub range: ::core::option::Option<KeyRange>,
     /// The epoch of the shard.

@@ -128,11 +128,30 @@ pub(super) fn rows_of(
     view.scan(Family::Changelog, &range, Direction::Forward)
 }
 
+/// Returns the rows of the transaction at `commit_ts` whose keys are in `range`, in key order.
+fn rows_at(
+    view: &dyn View,
+    state: &ShardState,
+    range: &KeyRange,
+    commit_ts: Timestamp,
+) -> impl Iterator<Item = Result<KeyValue>> {
+    let logs = changelogs(state, commit_ts).filter(move |log| log.through >= commit_ts);
+    merge_scans(logs.map(move |log| {
+        let row_key = |key: &Bytes| shard_history::key(log.shard, commit_ts, key);
+        let end = match &range.end {
+            Some(end) => Some(row_key(end)),
+            None => shard_history::between(log.shard, commit_ts.prev(), commit_ts).end,
+        };
+        let rows = KeyRange::new(row_key(&range.start), end);
+        view.scan(Family::Changelog, &rows, Direction::Forward)
+    }))
+}
+
 /// A request for a page of a shard's changelog.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesRequest {
-    /// The range of internal keys whose changes are read. The shard must hold the whole range.
-    pub range: KeyRange,
+    /// The ranges of internal keys whose changes are read, sorted and disjoint. The shard must hold all of them.
+    pub ranges: Vec<KeyRange>,
     /// The page contains only changes after this timestamp.
     pub after: Timestamp,
     /// The page contains no changes after this timestamp. The replica must already have applied all writes up
@@ -143,12 +162,27 @@ pub struct ChangesRequest {
     /// The maximum size of the page without its previous values, in bytes of encoded changes. Only a page with a
     /// single transaction can be larger. The page also ends when its previous values reach this size.
     pub max_bytes: usize,
-    /// The number of changelog rows at which the page ends. Rows of keys outside `range` count as well. The
+    /// The number of changelog rows at which the page ends. Rows of keys outside `ranges` count as well. The
     /// transaction that reaches this number is still included.
     pub max_rows: usize,
     /// The maximum total size of the previous values of one transaction, in bytes. Values that would exceed
     /// this size are left out.
     pub max_before_bytes: usize,
+}
+
+/// Returns the smallest range that covers sorted ranges, of which there must be at least one.
+pub fn span_of(ranges: &[KeyRange]) -> KeyRange {
+    let (first, last) = (&ranges[0], &ranges[ranges.len() - 1]);
+    KeyRange::new(first.start.clone(), last.end.clone())
+}
+
+impl ChangesRequest {
+    fn contains(&self, key: &[u8]) -> bool {
+        let started = self.ranges.partition_point(|range| range.start <= key);
+        self.ranges[..started]
+            .last()
+            .is_some_and(|range| range.contains(key))
+    }
 }
 
 /// The changes of a time range.
@@ -202,7 +236,11 @@ impl ChangesPagePlan {
     pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
         // A locked key may still be committed at any timestamp since its prepare, so the page ends before that.
         let mut through = request.up_to;
-        let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
+        let mut locks = Vec::new();
+        for range in &request.ranges {
+            locks.extend(lock::oldest_write_lock(view, state.counts, range)?);
+        }
+        let oldest = locks.into_iter().min_by_key(|lock| lock.prepare_ts);
         let blocked_by =
             oldest.filter(|lock| lock.prepare_ts <= through && !bugs::on(Bug::ChangesPastLocks));
         if let Some(lock) = &blocked_by {
@@ -257,13 +295,13 @@ impl ChangesPagePlan {
             let needs_parts = txn_rows > limits::MAX_TXN_KEYS || txn_bytes > MAX_PART_BYTES;
             if needs_parts {
                 if request.after == commit_ts.prev() {
-                    return Self::of_large_txn(view, state, &request.range, commit_ts);
+                    return Self::of_large_txn(view, state, &request.ranges, commit_ts);
                 }
                 plan.end_without(&txn, commit_ts.prev());
                 break;
             }
 
-            if !request.range.contains(&key) {
+            if !request.contains(&key) {
                 continue;
             }
             plan.add_change(commit_ts, (key, shard), change_bytes);
@@ -296,27 +334,17 @@ impl ChangesPagePlan {
     fn of_large_txn(
         view: &dyn View,
         state: &ShardState,
-        range: &KeyRange,
+        ranges: &[KeyRange],
         commit_ts: Timestamp,
     ) -> Result<Self> {
         let mut keys = Vec::new();
         let mut size_bytes = 0;
         let mut rest = None;
-        let scans = changelogs(state, commit_ts)
-            .filter(|log| log.through >= commit_ts)
-            .map(|log| {
-                let end = shard_history::between(log.shard, commit_ts.prev(), commit_ts).end;
-                let rows =
-                    KeyRange::new(shard_history::key(log.shard, commit_ts, &range.start), end);
-                view.scan(Family::Changelog, &rows, Direction::Forward)
-            });
-        for row in merge_scans(scans) {
+        let rows_in = |range| rows_at(view, state, range, commit_ts);
+        for row in ranges.iter().flat_map(rows_in) {
             let (row, value) = row?;
             let (shard, _, key) = shard_history::parse_key(&row)?;
             let new_bytes = size_bytes + change_bytes(&key, &value)?;
-            if !range.contains(&key) {
-                break;
-            }
             if keys.len() >= limits::MAX_TXN_KEYS || new_bytes > MAX_PART_BYTES {
                 rest = Some(key);
                 break;

@@ -1,7 +1,8 @@
 //! The long polls with which a subscription waits for changes, one at each shard.
 //!
 //! A long poll that ends without changes is started again. With many shards, each one waits longer, so that the rate of
-//! requests of an idle subscription hardly depends on the number of shards. Separate ranges in one shard count as several shards.
+//! requests of an idle subscription hardly depends on the number of shards. The ranges in one shard share a long poll, but each of them
+//! costs the replica some work, so they count as several shards.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
+use super::shard_request::ShardRequest;
 use super::subscriber::page_from_proto;
 use crate::Client;
-use kvorum_changelog::{ChangelogPage, ChangelogRequest};
+use kvorum_changelog::ChangelogPage;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
-use kvorum_routing::calls::changes::changes_request;
 use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// How long a replica waits for changes before it replies that there are none: this time multiplied by the number of
@@ -35,7 +36,7 @@ pub(super) struct LongPolls {
     in_progress: FuturesUnordered<BoxFuture<'static, (KeyRange, PollResult)>>,
     /// The key ranges of the long polls in progress.
     waiting_ranges: HashSet<KeyRange>,
-    /// The number of shards at the last start.
+    /// The number of shards and further ranges at the last start.
     shards: u32,
     restart_at: Option<Instant>,
     /// When the long polls last advanced the subscription.
@@ -73,19 +74,22 @@ impl LongPolls {
     }
 
     /// Starts a long poll for each request that doesn't have one in progress. There must be one request for each shard.
-    pub fn start(&mut self, client: &Client, requests: Vec<ChangelogRequest>, before_images: bool) {
-        self.shards = u32::try_from(requests.len()).unwrap_or(u32::MAX);
+    pub fn start(&mut self, client: &Client, requests: Vec<ShardRequest>, before_images: bool) {
+        let ranges: usize = requests.iter().map(ShardRequest::range_count).sum();
+        self.shards = u32::try_from(ranges).unwrap_or(u32::MAX);
+        let is_one_shard = requests.len() == 1;
         self.restart_at = None;
         for request in requests {
-            if self.waiting_ranges.insert(request.range.clone()) {
+            let span = request.span();
+            if self.waiting_ranges.insert(span.clone()) {
                 let wait = v1::ChangesPageRequest {
                     wait_ms: self.wait().as_millis() as u32,
-                    new_changes: self.shards == 1,
+                    new_changes: is_one_shard,
                     before_images,
-                    ..changes_request(request.range.clone(), request.after)
+                    ..request.into_proto()
                 };
                 self.in_progress
-                    .push(Box::pin(poll(client.clone(), request, wait)));
+                    .push(Box::pin(poll(client.clone(), span, wait)));
             }
         }
     }
@@ -104,25 +108,26 @@ impl LongPolls {
 
 async fn poll(
     client: Client,
-    request: ChangelogRequest,
+    span: KeyRange,
     wait: v1::ChangesPageRequest,
 ) -> (KeyRange, PollResult) {
+    let after = Timestamp(wait.after_ts);
     let waited = async {
         let reply = client.connection.changes_page(wait).await?;
         if reply
             .range
             .as_ref()
-            .is_some_and(|covered| covered.end != request.range.end)
+            .is_some_and(|covered| covered.end != span.end)
         {
             // The shard was split, and no long poll waits at the new shard yet.
             client.connection.shared.refresh_map(None);
         }
         let available_ts = Timestamp(reply.available_ts);
-        Ok((page_from_proto(request.after, reply)?, available_ts))
+        Ok((page_from_proto(after, reply)?, available_ts))
     };
     let waited = waited.await;
     if waited.is_err() {
         sleep(Backoff::URGENT.steady_delay()).await;
     }
-    (request.range, waited)
+    (span, waited)
 }

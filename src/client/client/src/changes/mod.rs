@@ -6,6 +6,7 @@
 mod consumer;
 mod long_polls;
 mod parts;
+mod shard_request;
 mod subscriber;
 
 use std::collections::VecDeque;

@@ -39,12 +39,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::long_polls::LongPolls;
+use super::shard_request::ShardRequest;
 use super::{ChangeEvent, Delivery, Oversized, Since};
 use crate::{Client, ScanOptions};
 use kvorum_changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, Cursor, CursorState};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::{convert, v1};
-use kvorum_routing::calls::changes::changes_request;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Changes, Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
@@ -409,17 +409,17 @@ impl Subscriber {
     }
 
     /// Returns the next request for each shard, however many of its changes are already buffered.
-    fn request_for_each_shard(&self, merger: &ChangelogMerger) -> Vec<ChangelogRequest> {
+    fn request_for_each_shard(&self, merger: &ChangelogMerger) -> Vec<ShardRequest> {
         let no_buffer_limit = usize::MAX;
         self.split_by_shard(merger.next_requests(no_buffer_limit).into_iter())
     }
 
-    /// Splits requests at the shard boundaries in the cached map. If the map is outdated, a reply may cover
+    /// Splits requests at the shard boundaries in the cached map, and joins those of one shard. If the map is outdated, a reply may cover
     /// only a part of the range. The rest is then requested again.
     fn split_by_shard(
         &self,
         requests: impl Iterator<Item = ChangelogRequest>,
-    ) -> Vec<ChangelogRequest> {
+    ) -> Vec<ShardRequest> {
         let router = self.client.connection.shared.map.router();
         let mut parts = Vec::new();
         for ChangelogRequest { range, after } in requests {
@@ -427,7 +427,7 @@ impl Subscriber {
                 parts.push(ChangelogRequest { range, after });
             }
         }
-        parts
+        ShardRequest::group(parts, &self.key_ranges, |key| router.shard_of(key))
     }
 
     /// Repeats an operation until it succeeds or fails permanently.
@@ -576,7 +576,7 @@ impl Client {
         let mut lock_backoff = LOCKED_BACKOFF;
         loop {
             let mut page = client
-                .changes_up_to(part.clone(), commit_ts, before_images)
+                .changes_up_to(part.clone().into(), commit_ts, before_images)
                 .await?;
             if page.through >= commit_ts {
                 let changes = match page.transactions.pop() {
@@ -607,7 +607,9 @@ impl Client {
             if part.after >= up_to {
                 continue;
             }
-            let page = self.changes_up_to(part.clone(), up_to, false).await?;
+            let page = self
+                .changes_up_to(part.clone().into(), up_to, false)
+                .await?;
             let mut changes = page.transactions.iter().flat_map(|txn| &txn.changes);
             if changes.any(|change| change.value.is_some()) {
                 return Ok(true);
@@ -628,17 +630,17 @@ impl Client {
 
     async fn changes_up_to(
         &self,
-        part: ChangelogRequest,
+        request: ShardRequest,
         up_to: Timestamp,
         before_images: bool,
     ) -> Result<ChangelogPage> {
-        let request = changes_request(part.range, part.after);
+        let after = request.after;
         let request = v1::ChangesPageRequest {
             up_to_ts: up_to.0,
             before_images,
-            ..request
+            ..request.into_proto()
         };
-        page_from_proto(part.after, self.connection.changes_page(request).await?)
+        page_from_proto(after, self.connection.changes_page(request).await?)
     }
 
     /// Returns the timestamp after which all changes are still available in the shards of `ranges`. Earlier

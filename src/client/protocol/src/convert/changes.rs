@@ -13,8 +13,8 @@ use kvorum_types::{
 /// A validated request for a page of changes. Keys include their keyspace byte.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesQuery {
-    /// The requested keys. The range is not empty and lies within the user keyspace.
-    pub range: KeyRange,
+    /// The requested keys: at least one range. The ranges are sorted, disjoint, not empty, and within the user keyspace.
+    pub ranges: Vec<KeyRange>,
     /// Only changes committed after this timestamp are returned.
     pub after: Timestamp,
     /// Only changes committed up to and including this timestamp are returned. If `None`, the request waits
@@ -32,7 +32,7 @@ pub struct ChangesQuery {
 }
 
 pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<ChangesQuery> {
-    let range = range_from_proto(request.range.unwrap_or_default())?;
+    let ranges = requested_ranges(request.range.unwrap_or_default(), request.further_ranges)?;
     let up_to = match validate::timestamp("up_to_ts", request.up_to_ts)? {
         Timestamp::ZERO => None,
         ts => Some(ts),
@@ -47,7 +47,7 @@ pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<Chang
     }
 
     Ok(ChangesQuery {
-        range: user_range(&range),
+        ranges,
         after,
         up_to,
         wait_ms: u64::from(request.wait_ms).min(limits::MAX_CHANGES_WAIT_MS),
@@ -55,6 +55,27 @@ pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<Chang
         count_only: request.count_only,
         new_changes: request.new_changes,
     })
+}
+
+fn requested_ranges(first: v1::KeyRange, further: Vec<v1::KeyRange>) -> Result<Vec<KeyRange>> {
+    if further.len() >= limits::MAX_SUBSCRIBED_RANGES {
+        return Err(Error::invalid(format!(
+            "the request has {} ranges, but the limit is {}: send several requests",
+            further.len() + 1,
+            limits::MAX_SUBSCRIBED_RANGES
+        )));
+    }
+    let mut ranges = Vec::with_capacity(further.len() + 1);
+    for range in [first].into_iter().chain(further) {
+        ranges.push(user_range(&range_from_proto(range)?));
+    }
+    let is_before = |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_some_and(|end| *end <= b.start);
+    if !ranges.is_sorted_by(is_before) {
+        return Err(Error::invalid(
+            "further_ranges must follow range in key order, without overlaps: sort and merge them",
+        ));
+    }
+    Ok(ranges)
 }
 
 /// Converts a range of user keys. Returns `Invalid` if the range is empty or reversed.
@@ -189,6 +210,25 @@ mod tests {
     use prost::Message;
 
     use super::*;
+
+    #[test]
+    fn the_ranges_of_a_request_are_sorted_disjoint_and_few() {
+        let query = |prefixes: &[String]| {
+            let to_range = |prefix: &String| range_to_proto(KeyRange::prefix(prefix.clone()));
+            let request = v1::ChangesPageRequest {
+                range: Some(to_range(&prefixes[0])),
+                further_ranges: prefixes[1..].iter().map(to_range).collect(),
+                ..v1::ChangesPageRequest::default()
+            };
+            changes_query_from_proto(request).map(|query| query.ranges.len())
+        };
+        let many = Vec::from_iter((0..101).map(|number| format!("{number:03}")));
+        assert_eq!(query(&many[..100]), Ok(100));
+        assert!(query(&many).is_err());
+        for pair in [["b", "a"], ["a", "ab"], ["", "a"]] {
+            assert!(query(&pair.map(String::from)).is_err(), "{pair:?}");
+        }
+    }
 
     #[test]
     fn the_overhead_of_a_change_is_an_upper_bound() {

@@ -127,12 +127,15 @@ impl Connection {
     ) -> Result<v1::ChangesPageReply> {
         let range = convert::range_from_proto(request.range.clone().unwrap_or_default())?;
         let build = |header, target: &RequestTarget| {
-            let range = Some(convert::range_to_proto(target.clip(&range)));
-            Ok(Request::ChangesPage(v1::ChangesPageRequest {
-                header,
-                range,
-                ..request.clone()
-            }))
+            let mut request = request.clone();
+            let clipped = target.clip(&range);
+            if clipped != range {
+                // The reply would claim to cover the rest of the first range, too.
+                request.further_ranges.clear();
+            }
+            request.header = header;
+            request.range = Some(convert::range_to_proto(clipped));
+            Ok(Request::ChangesPage(request))
         };
         // A request without an upper timestamp waits for new changes, unless it only counts them.
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;

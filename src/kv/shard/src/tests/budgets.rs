@@ -520,7 +520,7 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
         while merger.watermark() < commit_ts {
             let next = merger.next_requests(usize::MAX).remove(0);
             let request = ChangesRequest {
-                range: next.range.clone(),
+                ranges: vec![next.range.clone()],
                 after: next.after,
                 up_to: commit_ts,
                 before_images: false,
@@ -552,6 +552,32 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
             expected
         );
     }
+
+    // The parts of the deletion have only the keys of the requested ranges, which count together towards the limit.
+    let between = |first, end| KeyRange::new(key(first), Some(key(end)));
+    let request = ChangesRequest {
+        ranges: vec![
+            between(10, 6010),
+            between(7000, 7001),
+            between(9000, 15_000),
+        ],
+        after: commit_ts.prev(),
+        up_to: commit_ts,
+        before_images: false,
+        max_bytes: limits::MAX_PAGE_BYTES,
+        max_rows: 100,
+        max_before_bytes: 0,
+    };
+    let view = leader.engine.view();
+    let plan = ChangesPagePlan::new(&*view, &leader.state, &request).expect("reads");
+    let page = plan.read_values(&*view, &request).expect("reads");
+    let keys = page.transactions[0]
+        .changes
+        .iter()
+        .map(|change| &change.key);
+    let expected = (10..6010).chain([7000]).chain(9000..12_999).map(key);
+    assert!(keys.cloned().eq(expected));
+    assert_eq!(page.rest, Some(key(12_999)));
 }
 
 /// Each step copies its values to the history. A full disk has room only for the copies of a few steps.

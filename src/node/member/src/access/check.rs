@@ -37,7 +37,12 @@ impl RequestAuthorizer<'_> {
             Request::GetMany(get) => self.keys(Read, &get.keys),
             Request::Batch(batch) => self.batch(batch),
             Request::ScanPage(page) => self.scan(page),
-            Request::ChangesPage(page) => self.read_range(page.range.as_ref()),
+            Request::ChangesPage(page) => {
+                for range in &page.further_ranges {
+                    self.read_range(Some(range))?;
+                }
+                self.read_range(page.range.as_ref())
+            }
             Request::Commit(commit) => self.commit_keys(commit),
             Request::Consumer(request) => self.consumer(request.what.as_ref()),
             Request::Backup(request) => self.backup(request.what.as_ref()),

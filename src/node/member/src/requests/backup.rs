@@ -113,7 +113,7 @@ pub async fn changes(
 
     let system = rows.system()?;
     let (page, _) = system
-        .changes(&range, after, up_to, false, deadline)
+        .changes(std::slice::from_ref(&range), after, up_to, false, deadline)
         .await?;
     let mut reply = v1::BackupReply {
         next: page.rest,

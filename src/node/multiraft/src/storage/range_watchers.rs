@@ -28,14 +28,14 @@ pub struct RangeWatchers(Mutex<Watches>);
 
 #[derive(Default)]
 struct Watches {
-    untouched: BTreeMap<u64, (KeyRange, Touch)>,
+    untouched: BTreeMap<u64, (Vec<KeyRange>, Touch)>,
     index: RangeIndex<u64>,
     last_id: u64,
     /// The log index of the last entry that has reported its keys.
     reported_index: u64,
 }
 
-/// A registered range. Dropping it ends the watch.
+/// Registered ranges. Dropping it ends the watch.
 pub struct RangeWatch {
     watchers: Arc<RangeWatchers>,
     id: u64,
@@ -45,13 +45,18 @@ pub struct RangeWatch {
 }
 
 impl RangeWatchers {
-    pub fn watch(self: &Arc<Self>, range: &KeyRange) -> RangeWatch {
+    /// The ranges must not overlap.
+    pub fn watch(self: &Arc<Self>, ranges: &[KeyRange]) -> RangeWatch {
         let touch = Touch::default();
         let mut watches = self.0.lock();
         watches.last_id += 1;
         let id = watches.last_id;
-        watches.index.insert(id, range);
-        watches.untouched.insert(id, (range.clone(), touch.clone()));
+        for range in ranges {
+            watches.index.insert(id, range);
+        }
+        watches
+            .untouched
+            .insert(id, (ranges.to_vec(), touch.clone()));
         RangeWatch {
             watchers: self.clone(),
             id,
@@ -115,8 +120,10 @@ impl Watches {
     }
 
     fn remove(&mut self, id: u64) -> Option<Touch> {
-        let (range, touch) = self.untouched.remove(&id)?;
-        self.index.remove(id, &range);
+        let (ranges, touch) = self.untouched.remove(&id)?;
+        for range in &ranges {
+            self.index.remove(id, range);
+        }
         Some(touch)
     }
 }
@@ -151,7 +158,7 @@ mod tests {
     #[test]
     fn a_change_or_a_lock_touches_only_the_ranges_with_its_key() {
         let watchers = Arc::<RangeWatchers>::default();
-        let watches = ["a", "b", "c", ""].map(|prefix| watchers.watch(&KeyRange::prefix(prefix)));
+        let watches = ["a", "b", "c", ""].map(|prefix| watchers.watch(&[KeyRange::prefix(prefix)]));
         let touched = || watches.each_ref().map(RangeWatch::touched_after);
         let closed_at = |ts| {
             let mut applied = AppliedRecord::empty(ShardId(1));
@@ -177,7 +184,7 @@ mod tests {
         watchers.report(&WriteBatch::new(), &closed_at(30), &deleting);
         assert_eq!(touched()[2], Some(Timestamp(30)));
 
-        drop(watchers.watch(&KeyRange::all()));
+        drop(watchers.watch(&[KeyRange::all()]));
         assert!(watchers.0.lock().untouched.is_empty());
     }
 }

@@ -87,7 +87,7 @@ struct NewChanges {
 }
 
 impl Replica {
-    /// Waits until this replica has a change in `range` with a timestamp above `after`, but not longer than
+    /// Waits until this replica has a change in the sorted `ranges` with a timestamp above `after`, but not longer than
     /// `timeout`. Unlike [`changes`](Self::changes), this method doesn't wait for concurrent writes, and
     /// returns only changes that this replica has already applied.
     ///
@@ -96,15 +96,16 @@ impl Replica {
     /// `TooOld` with [`oldest`](kvorum_types::Error::oldest) if the changelog was truncated past `after`.
     pub async fn wait_for_changes(
         &self,
-        range: &KeyRange,
+        ranges: &[KeyRange],
         after: Timestamp,
         content: WaitContent,
         timeout: Duration,
     ) -> Result<ChangesWait> {
         let until = Instant::now() + timeout;
+        let span = shard::span_of(ranges);
         let (mut applied, watch) = {
             let data = self.group.replica();
-            (data.watch(), data.range_watchers.watch(range))
+            (data.watch(), data.range_watchers.watch(ranges))
         };
         let mut detector = ChangeDetector::new(after);
         let mut checked_at = Instant::now();
@@ -114,7 +115,7 @@ impl Replica {
             }
             // Mark the progress as seen before observing, so that each later entry ends the wait below.
             let applied_index = applied.borrow_and_update().index;
-            let observed = self.observe(range, after)?;
+            let observed = self.observe(&span, after)?;
             let mut is_unlocked = observed.counters.locks == 0;
 
             // Read the changelog only if it may have changed.
@@ -122,7 +123,7 @@ impl Replica {
             if let Some(up_to) = detector.next_read(observed, is_last_check) {
                 checked_at = Instant::now();
                 let position = detector.unchanged_through;
-                let request = page_request(range, position, up_to, content);
+                let request = page_request(ranges, position, up_to, content);
                 let new = self.read_new_changes(request, content).await?;
                 if new.has_changes {
                     return Ok(ChangesWait::with_changes(new.page, position));
@@ -230,7 +231,7 @@ impl Replica {
     ) -> Result<NewChanges> {
         consume_page_budget().await;
         kvorum_platform::count_work("changelog_reads", 1);
-        let range = request.range.clone();
+        let range = shard::span_of(&request.ranges);
         let after = request.after;
         let call = CallMemory::current();
         let read = move |state: &ShardState, view: &dyn View| {
@@ -340,7 +341,7 @@ mod tests {
         };
         let range = keyspace::user_range(&KeyRange::all());
         let waited = replica
-            .wait_for_changes(&range, after, content, Duration::from_secs(60))
+            .wait_for_changes(&[range], after, content, Duration::from_secs(60))
             .await;
         let waited = waited.expect("changes");
         (
@@ -370,7 +371,7 @@ mod tests {
         let now = store.timestamp().await;
         let range = keyspace::user_range(&KeyRange::all());
         let soon = Instant::now() + Duration::from_millis(10);
-        let blocked = replica.changes(&range, start, now, false, soon).await;
+        let blocked = replica.changes(&[range], start, now, false, soon).await;
         assert!(
             blocked.is_err(),
             "a page up to a given timestamp is complete, so it waits for the batch"

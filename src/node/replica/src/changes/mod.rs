@@ -27,8 +27,8 @@ pub use long_poll::{ChangesWait, WaitContent};
 const MAX_ROWS: usize = 20_000;
 
 impl Replica {
-    /// Returns a page of the changes in `range` with timestamps above `after`, up to `up_to`. If an
-    /// unfinished transaction holds locks in `range`, the page ends before the changes that this transaction
+    /// Returns a page of the changes in the sorted `ranges` with timestamps above `after`, up to `up_to`. If an
+    /// unfinished transaction holds locks in them, the page ends before the changes that this transaction
     /// may still make. Any replica can serve this request.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl Replica {
     /// the future.
     pub async fn changes(
         &self,
-        range: &KeyRange,
+        ranges: &[KeyRange],
         after: Timestamp,
         up_to: Timestamp,
         before_images: bool,
@@ -50,7 +50,7 @@ impl Replica {
         }
         let source = self.wait_readable_at(up_to, false, deadline).await?;
 
-        let request = page_request(range, after, up_to, WaitContent::Changes { before_images });
+        let request = page_request(ranges, after, up_to, WaitContent::Changes { before_images });
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;
             check_page_size(plan.max_page_bytes(&request), plan.through)?;
@@ -58,9 +58,9 @@ impl Replica {
             let page = plan.read_values(view, &request)?;
             Ok((page, blocked_by))
         };
-        let range = range.clone();
+        let span = shard::span_of(ranges);
         let limit = &self.context.read_limits().pages;
-        let contains_keys = move |shard_range: &KeyRange| shard_range.covers(&range);
+        let contains_keys = move |shard_range: &KeyRange| shard_range.covers(&span);
         let (page, blocked_by) = self
             .read_changelog(limit, contains_keys, after, read)
             .await?;
@@ -121,7 +121,7 @@ impl Replica {
 /// Returns the request for a page of changes after `after`, up to `up_to`. With [`WaitContent::Timestamp`],
 /// the page is as small as possible, because it only shows whether there are any changes.
 fn page_request(
-    range: &KeyRange,
+    ranges: &[KeyRange],
     after: Timestamp,
     up_to: Timestamp,
     content: WaitContent,
@@ -131,7 +131,7 @@ fn page_request(
         WaitContent::Changes { before_images } => (before_images, limits::MAX_PAGE_BYTES),
     };
     ChangesRequest {
-        range: range.clone(),
+        ranges: ranges.to_vec(),
         after,
         up_to,
         before_images,

@@ -48,7 +48,7 @@ impl ChangelogModel {
         let view = self.engine.view();
         loop {
             let request = ChangesRequest {
-                range: range.clone(),
+                ranges: vec![range.clone()],
                 after,
                 up_to: self.state.closed,
                 before_images: true,
@@ -85,7 +85,7 @@ impl ChangelogModel {
         }
 
         let request = ChangesRequest {
-            range: range.clone(),
+            ranges: vec![range.clone()],
             after: begin,
             up_to: closed,
             before_images: true,

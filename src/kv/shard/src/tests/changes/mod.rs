@@ -230,7 +230,7 @@ fn before_images_over_the_limit_are_left_out() {
         }),
     );
     let request = ChangesRequest {
-        range: KeyRange::all(),
+        ranges: vec![KeyRange::all()],
         after,
         up_to: model.state.closed,
         before_images: true,
@@ -273,7 +273,7 @@ fn a_page_ends_before_a_transaction_that_does_not_fit() {
     }
 
     let mut request = ChangesRequest {
-        range: KeyRange::all(),
+        ranges: vec![KeyRange::all()],
         after,
         up_to: model.state.closed,
         before_images: true,

@@ -17,7 +17,7 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_replica::changes::WaitContent;
 use kvorum_replica::replica::Replica;
-use kvorum_shard::ChangesPage;
+use kvorum_shard::{ChangesPage, span_of};
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 impl Dispatcher {
@@ -28,13 +28,17 @@ impl Dispatcher {
         deadline: Instant,
     ) -> Result<Reply> {
         kvorum_platform::count_work("changelog_requests", 1);
-        let replica = self.containing(&query.range.start)?;
+        let start = &query.ranges[0].start;
+        let replica = self.containing(start)?;
         let descriptor = replica.group().state().descriptor.clone();
-        let Some(range) = descriptor.range.intersect(&query.range) else {
-            return Err(not_here(&query.range.start));
-        };
+        if !descriptor.range.contains(start) {
+            return Err(not_here(start));
+        }
+        let in_shard = |range| descriptor.range.intersect(range);
+        let ranges: Vec<KeyRange> = query.ranges.iter().map_while(in_shard).collect();
+        let span = span_of(&ranges);
         let mut reply = v1::ChangesPageReply {
-            range: Some(convert::range_to_proto(convert::user_range_of(&range))),
+            range: Some(convert::range_to_proto(convert::user_range_of(&span))),
             epoch: descriptor.epoch.0,
             through_ts: query.after.0,
             ..v1::ChangesPageReply::default()
@@ -46,7 +50,7 @@ impl Dispatcher {
         } else if let Some(up_to) = query.up_to {
             // Read one page.
             let guard = self.node.in_flight.begin_read()?;
-            let read = replica.changes(&range, query.after, up_to, query.before_images, deadline);
+            let read = replica.changes(&ranges, query.after, up_to, query.before_images, deadline);
             let (page, source) = read.await?;
 
             // The page may cover only the first part of the range. `page.rest` is then the key at which the remaining
@@ -65,7 +69,8 @@ impl Dispatcher {
             let _guard = self.node.in_flight.begin_wait()?;
             let time_left = deadline.saturating_duration_since(Instant::now());
             let timeout = Duration::from_millis(query.wait_ms).min(time_left);
-            let wait = replica.wait_for_changes(&range, query.after, wait_content(&query), timeout);
+            let wait =
+                replica.wait_for_changes(&ranges, query.after, wait_content(&query), timeout);
             let news = wait.await?;
 
             // New changes can be read up to `available`. The reply has 0 if none arrived before the timeout.
@@ -75,20 +80,21 @@ impl Dispatcher {
 
         if !includes_offline && !query.count_only {
             let through = Timestamp(reply.through_ts.max(reply.available_ts));
-            check_online(&replica, &range, through)?;
+            check_online(&replica, &ranges, through)?;
         }
         Ok(Reply::ChangesPage(Box::new(reply)))
     }
 }
 
-/// Withholds the changes of an unfinished restore. The changes of `range` up to `through` must have been read already.
-fn check_online(replica: &Replica, range: &KeyRange, through: Timestamp) -> Result<()> {
+/// Withholds the changes of an unfinished restore. The changes of `ranges` up to `through` must have been read already.
+fn check_online(replica: &Replica, ranges: &[KeyRange], through: Timestamp) -> Result<()> {
+    let span = span_of(ranges);
     let state = replica.group().state();
     // A split also moves the constraints of its keys.
-    if !state.descriptor.range.covers(range) {
-        return Err(not_here(&range.start));
+    if !state.descriptor.range.covers(&span) {
+        return Err(not_here(&span.start));
     }
-    let overlaps = |other: &KeyRange| other.intersect(range).is_some();
+    let overlaps = |other: &KeyRange| !other.overlapping(ranges).is_empty();
     if state.constraints.is_offline(through, overlaps) {
         return Err(Error::offline());
     }
