@@ -123,6 +123,18 @@ pub fn find(input: &mut LineReader, key: Option<&str>, dialects: &[Dialect]) -> 
         }
     }
 
+    if found.is_none()
+        && let Some(Ok(first)) = input.peek(0)?
+        && matches!(
+            first.text().trim_ascii(),
+            [b'{' | b'['] | [b'{', b'"', ..] | [b'[', b'{', ..]
+        )
+    {
+        return Err(bad_line(
+            first.number,
+            "this is JSON, not CSV: add --format ndjson",
+        ));
+    }
     let empty = || bad_line(1, "the file is empty, but a CSV file needs a header");
     let header = found.ok_or_else(|| wide_error.or(first_error).unwrap_or_else(empty))?;
     if header.names.concat().contains(char::REPLACEMENT_CHARACTER) {

@@ -140,8 +140,8 @@ fn unquote(text: &str, may_be_option: bool) -> Result<(usize, String)> {
         _ if value.contains(['\'', '"']) => "has quotes in the middle",
         _ => "has a backslash outside quotes",
     };
-    // This is probably invalid JSON, which can contain spaces.
-    let raw = if raw.starts_with(['{', '[']) {
+    // Invalid JSON and text in curly quotes can contain spaces.
+    let raw = if raw.starts_with(['{', '[', '‘', '“', '„']) {
         text
     } else {
         raw

@@ -1,6 +1,6 @@
 //! Parses saga definitions in YAML or JSON. YAML is a superset of JSON, so one parser reads both.
 
-use crate::text::remark;
+use crate::text::{invisible, remark};
 use kvorum_definitions::saga::{Definition, SagaSpec};
 use kvorum_types::Error;
 
@@ -12,6 +12,22 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
         if let Some(line) = index.and_then(|index| text.lines().nth(index as usize)) {
             let line: String = line.trim_ascii().chars().take(100).collect();
             reason += &format!(", in `{line}`{}", remark(&line));
+        }
+        // YAML reads such a line as text, and so blames an earlier one.
+        let is_misaligned = |line: &str| {
+            line.trim_start_matches(' ')
+                .starts_with(|first| invisible(first).is_some())
+        };
+        if let Some((index, line)) = text
+            .lines()
+            .enumerate()
+            .find(|(_, line)| is_misaligned(line))
+        {
+            reason += &format!(
+                "; line {} is not indented with plain spaces{}",
+                index + 1,
+                remark(line)
+            );
         }
         if let serde_saphyr::Error::InvalidScalar {
             ty: "u32" | "u64", ..
@@ -55,6 +71,10 @@ steps:
                 "activty",
             ),
             ("name: x\nversion: 0\nsteps: []\n", "version 0"),
+            (
+                "name: x\nversion: 1\nsteps:\n\u{a0}\u{a0}- name: a\n",
+                "line 4 is not indented",
+            ),
             ("{", ""),
         ] {
             let error = parse(invalid).expect_err(invalid);

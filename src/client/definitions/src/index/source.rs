@@ -70,6 +70,11 @@ impl FieldPath {
             None => String::new(),
         };
         let (plain, _) = without_quoted_names(text);
+        if plain.replace(' ', "").contains(",$") {
+            return Err(Error::invalid(format!(
+                "{text:?} has several JSON paths: give each field separately, for example by repeating --on"
+            )));
+        }
         for (part, what) in [
             ("?", "a filter"),
             (",", "a list of selectors"),

@@ -179,4 +179,11 @@ fn the_keywords_of_a_field_can_have_any_case_and_spacing() {
     ] {
         assert_eq!(parse(typed), parse(clean));
     }
+    let several = "$.team, $.n"
+        .parse::<super::Field>()
+        .expect_err("two paths");
+    assert!(
+        several.to_string().contains("several JSON paths"),
+        "{several}"
+    );
 }

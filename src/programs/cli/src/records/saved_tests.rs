@@ -163,6 +163,7 @@ fn errors_in_tables_name_their_cause_and_line() {
         (b"id,a,b\n1,Ada,\n2,Smith, J,\n", &["line 3", "4 fields"]),
         (b"id,n\n1,a,\n2,b,c\n", &["line 3", "the header has 2"]),
         (b"id,n,m\n1,a,b\nid,m,n\n2,B,A\n", &["line 3", "order"]),
+        (b"{\"id\":1,\"n\":2}\n", &["line 1", "--format ndjson"]),
         (b"id,,\n1,a,b\n", &["line 2", "column 3", "no name"]),
         (b"```\nid,name\n1,Ada\n```\n", &["line 4", "Markdown"]),
     ] {

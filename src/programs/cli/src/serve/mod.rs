@@ -471,8 +471,13 @@ fn read_file(path: &Path) -> Result<Args> {
         let before = error.span().and_then(|span| text.get(..span.start));
         let number = before.unwrap_or_default().matches('\n').count();
         let line = text.lines().nth(number).unwrap_or_default();
+        let advice = if line.contains('\\') {
+            "; a backslash needs single quotes around its value"
+        } else {
+            ""
+        };
         Error::invalid(format!(
-            "{} is not a valid configuration: line {} (`{line}`){}: {}",
+            "{} is not a valid configuration: line {} (`{line}`){}: {}{advice}",
             path.display(),
             number + 1,
             kvorum_input_formats::text::remark(line),
