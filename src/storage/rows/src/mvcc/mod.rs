@@ -23,8 +23,8 @@
 //! get k at 5             current is @30 → 30/k is b@20 → 20/k is a@10 → 10/k is missing: no result
 //! ```
 //!
-//! Skip pointers shorten this way for keys that are written very often (see `row`), and reads of many keys share the work
-//! (see `version_finder`). Each shard adds the versions that
+//! Skip pointers shorten this way for keys that are written very often (see `row`), and a long way is also searched from its
+//! other end (see `version_finder`). Each shard adds the versions that
 //! it supersedes to its own [history](crate::shard_history). A version names the shard that wrote it, and thus
 //! the history of the previous version. So reads follow a key through splits and merges without knowing about
 //! them.

@@ -60,41 +60,24 @@ pub fn at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Option<VersionRo
     let Some(newest) = current(view, key, Timestamp::ZERO)? else {
         return Ok(None);
     };
-    let row = newest_at(view, key, newest, ts)?;
+    let mut finder = VersionFinder::new(view, ts, Direction::Forward);
+    let row = finder.find(key, newest, |other| other == key)?;
     Ok(row.filter(has_value))
 }
 
-/// Returns the last version of `key` committed at or before `ts`, which may be a tombstone. `newest` is the
-/// latest version.
+/// Returns an earlier version than `row`, which is too new for `ts`. Never passes the version at `ts`.
 ///
-/// Goes back from the newest version. The commit timestamp of a version is also the time at which the
-/// previous version was superseded, so it is part of the key of the previous version's row. A *skip pointer* is
-/// the commit timestamp of a version up to 64 writes earlier. The same shard has written that version, so the version
-/// before it is also in the history of `row.shard`. For writes at 1, 2, ... 100, and `ts` = 63:
+/// The commit timestamp of a version is also the time at which the previous version was superseded, so it is part of the
+/// key of the previous version's row. A *skip pointer* is the commit timestamp of a version up to 64 writes earlier. The
+/// same shard has written that version, so the version before it is also in the history of `row.shard`. For writes at 1,
+/// 2, ... 100, and `ts` = 63:
 ///
 /// ```text
 /// row   skip.to   step
 /// @100  65        65 is too new as well, so read the version that was superseded at 65
 /// @64   1         1 is not too new, so read the version that was superseded at 64
-/// @63             the result
+/// @63             the version at `ts`
 /// ```
-fn newest_at(
-    view: &dyn View,
-    key: &[u8],
-    newest: VersionRow,
-    ts: Timestamp,
-) -> Result<Option<VersionRow>> {
-    let mut row = newest;
-    while row.version.commit_ts > ts {
-        match step_back(view, key, &row, ts)? {
-            Some(older) => row = older,
-            None => return Ok(None),
-        }
-    }
-    Ok(Some(row))
-}
-
-/// Returns an earlier version than `row`, which is too new for `ts`. Never passes the version at `ts`.
 pub(super) fn step_back(
     view: &dyn View,
     key: &[u8],

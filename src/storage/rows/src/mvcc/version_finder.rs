@@ -1,4 +1,4 @@
-//! Finds the versions of many keys at one timestamp, however often the keys were written since.
+//! Finds the versions of keys at one timestamp, however often the keys were written since.
 //!
 //! There are two ways to such a version. A *walk* goes back from the latest version, with one lookup for each step, so it
 //! suits keys that were rarely written. A *sweep* reads the history forwards from the timestamp, until the write that

@@ -157,6 +157,7 @@ fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_writt
         let engine = MemoryEngine::new();
         let view = engine.view();
         let mut overlay = Overlay::new(view.as_ref());
+        let mut written = std::collections::BTreeSet::new();
         for ts in 0..rounds * KEYS {
             // Each round has another order. Another shard writes the second half of the history.
             let key = key((ts * 7 + ts / KEYS * 13) % KEYS);
@@ -168,7 +169,20 @@ fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_writt
             };
             let version = Version::put(previous.as_ref(), Timestamp(ts + 1), id, Bytes::new());
             write(&mut overlay, shard, &key, previous, &version).expect("writes");
+            written.insert((key, Timestamp(ts + 1)));
         }
+        // Checks the version of a scan, and that a get finds the same one with few lookups.
+        let check = |ScannedKey { key, row }, ts| {
+            let last = written.range((key.clone(), Timestamp::ZERO)..=(key.clone(), ts));
+            let commit_ts = row.as_ref().map(|row| row.version.commit_ts);
+            assert_eq!(commit_ts, last.last().map(|(_, ts)| *ts));
+            let counting = CountingView {
+                view: &overlay,
+                reads: Cell::new(0),
+            };
+            assert_eq!(row, at(&counting, &key, ts).expect("reads"));
+            assert!(counting.reads.get() < 55, "{}", counting.reads.get());
+        };
 
         let ts = Timestamp(rounds * KEYS * 3 / 5);
         for direction in [Direction::Forward, Direction::Reverse] {
@@ -181,16 +195,15 @@ fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_writt
             assert_eq!(scanned.len() as u64, KEYS);
             let lookups = u64::from(counting.reads.get());
             assert!(lookups <= KEYS * 11 / 10, "{lookups} after {rounds} rounds");
-            for ScannedKey { key, row } in scanned {
-                assert_eq!(row, at(&overlay, &key, ts).expect("reads"));
+            for found in scanned {
+                check(found, ts);
             }
         }
 
         // These versions are in the history of the first shard.
         let ts = Timestamp(KEYS);
         for scanned in scan(&overlay, &KeyRange::all(), Direction::Forward, ts) {
-            let ScannedKey { key, row } = scanned.expect("reads");
-            assert_eq!(row, at(&overlay, &key, ts).expect("reads"));
+            check(scanned.expect("reads"), ts);
         }
     }
 }
