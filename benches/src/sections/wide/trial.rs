@@ -16,6 +16,8 @@ use crate::options::BenchOptions;
 use crate::servers::{ServerSetup, Servers, own_cpu_time};
 
 pub const MEMORY_MIB: u32 = 512;
+/// The default keeps fewer changes than the longest row reads.
+const CHANGELOG_MIB: u32 = 8192;
 /// The deadline of each request. The time limit of a row usually ends earlier.
 pub const DEADLINE_S: u64 = 120;
 
@@ -71,7 +73,10 @@ pub async fn connect(endpoints: &[String]) -> Result<Client> {
 /// Returns the setup of a cluster that has only the ports that the interface needs.
 pub fn setup(interface: Interface, nodes: usize, shards: u32) -> ServerSetup {
     ServerSetup {
-        environment: vec![("KVORUM_MEMORY_MIB", MEMORY_MIB.to_string())],
+        environment: vec![
+            ("KVORUM_MEMORY_MIB", MEMORY_MIB.to_string()),
+            ("KVORUM_CHANGELOG_MIB", CHANGELOG_MIB.to_string()),
+        ],
         serves_etcd: interface == Interface::Etcd,
         serves_temporal: interface == Interface::Temporal,
         ..ServerSetup::new(nodes, shards)
