@@ -220,6 +220,9 @@ pub struct LocalDisk {
     /// The highest [`DiskUsage::usable_bytes`] since the disk became full, or since the node last finished freeing
     /// space. It limits the deletions.
     baseline_bytes: u64,
+    /// Whether a shard commits without this node, whose replica is too far behind to discard its old versions. Further
+    /// deletions would then only use up the space for compactions.
+    pub is_left_behind: bool,
 }
 
 impl LocalDisk {
@@ -246,8 +249,12 @@ impl LocalDisk {
 
     /// See [`DiskUsage::kept_bytes`]. Returns 0 if the space is unknown.
     pub fn kept_bytes(self) -> u64 {
-        self.usage
-            .map_or(0, |usage| usage.kept_bytes(self.baseline_bytes))
+        match self.usage {
+            // An exhausted disk lacks this space anyway, and only deletions can free it.
+            Some(usage) if self.is_left_behind && !usage.is_exhausted() => usage.compaction_bytes(),
+            Some(usage) => usage.kept_bytes(self.baseline_bytes),
+            None => 0,
+        }
     }
 
     /// Returns the report for the other nodes, or `None` if the disk is not full.
@@ -412,4 +419,31 @@ impl DiskSpace {
 pub fn is_majority(nodes: &BTreeSet<NodeId>, shard: &ShardDescriptor) -> bool {
     let included = shard.replicas.iter().filter(|node| nodes.contains(node));
     2 * included.count() > shard.replicas.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_left_behind_keeps_the_space_for_a_compaction() {
+        let kept_mib = |free_mib: u64, is_left_behind| {
+            let mut disk = LocalDisk {
+                is_left_behind,
+                ..LocalDisk::default()
+            };
+            disk.update(Some(DiskUsage {
+                total_bytes: 200 << 20,
+                free_bytes: free_mib << 20,
+                reserve_bytes: START_RESERVE_BYTES,
+                unapplied_bytes: 0,
+                log_bytes: 0,
+                missing_bytes: 0,
+                min_free_bytes: None,
+            }));
+            disk.kept_bytes() >> 20
+        };
+        assert_eq!([kept_mib(14, false), kept_mib(14, true)], [9, 12]);
+        assert_eq!(kept_mib(8, true), 3, "the disk is exhausted");
+    }
 }

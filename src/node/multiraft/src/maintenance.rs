@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 use crate::log::purge::last_unneeded;
 use crate::log::purge_steps::{change_files, purge};
 use crate::{DiskPressure, Group, GroupScan, MultiRaft};
-use kvorum_types::Result;
+use kvorum_types::{NodeId, Result};
 
 /// How long [`MultiRaft::shrink_log`] waits for openraft to carry out the purges.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,6 +70,13 @@ impl MultiRaft {
         }
     }
 
+    /// Purges the log of a group up to an applied index, even if a follower lacks these entries.
+    pub async fn purge_log(&self, group: Arc<Group>, index: u64) {
+        let for_copies = self.env.snapshot_sender.copies.purge_limit(&group);
+        let index = index.min(for_copies.unwrap_or(index));
+        purge(&self.env, vec![(group, index)]).await;
+    }
+
     /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
     /// `max_copied_bytes` limits the space that this needs; see [`crate::SegmentLog::shrink`].
     ///
@@ -95,6 +102,18 @@ impl MultiRaft {
         }
 
         change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
+    }
+}
+
+impl Group {
+    /// Returns the last index of a follower that lacks applied entries. Returns `None` unless this replica leads, and its log
+    /// still has these entries.
+    pub fn position_in_log(&self, node: NodeId) -> Option<u64> {
+        let core = self.core();
+        let matched = (*core.metrics().replication?.get(&node)?)?.index;
+        let (first, _) = core.log.bounds()?;
+        let lacks_entries = (first..=self.applied_index()).contains(&(matched + 1));
+        lacks_entries.then_some(matched)
     }
 }
 

@@ -13,9 +13,9 @@
 //!
 //! History is normally discarded only while the disk is *full*, and refuses writes. But the user may still be deleting
 //! data when the disk accepts writes again. So a discard on a full disk begins a *follow-up* of ten minutes, in which
-//! history is also discarded while the space is merely *low*. With enough space, the follow-up only continues the sweep.
-//! Otherwise, the deleted rows would still count towards the size of their shard, and could keep a node that has lost its
-//! replica from receiving a new one.
+//! history is also discarded while the space is merely *low*. With enough space, the follow-up continues the sweep, and
+//! discards only the history of shards that have [lost a replica](super::lagging_replicas). Otherwise, the deleted rows would
+//! still count towards the size of their shard, and could keep a node from receiving a new replica.
 
 use std::sync::{Arc, Weak};
 
@@ -24,6 +24,7 @@ use futures::StreamExt;
 use tokio::time::{Duration, Instant, sleep};
 
 use super::compaction::Compactor;
+use super::lagging_replicas::LaggingReplicas;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage};
 use kvorum_member::disk_space::{DiskSpace, LocalDisk, is_majority};
 use kvorum_member::member::Member;
@@ -82,6 +83,8 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
         compactor,
         sweep: None,
         freed: Vec::new(),
+        lagging: LaggingReplicas::default(),
+        is_left_behind: false,
         follow_up_until: Instant::now(),
     };
     let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else {
@@ -105,10 +108,15 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
         // Deletions need space too, for their log entries and tombstones. On a full disk, they may use only a part of the
         // space that the last round has left, and are then paused until the end of the next one. This includes a round
         // that has failed, because its discard may be waiting behind a paused entry.
-        member.disk.own.send_modify(LocalDisk::reset_baseline);
+        let is_left_behind = std::mem::take(&mut reclaimer.is_left_behind);
+        member.disk.own.send_modify(|disk: &mut LocalDisk| {
+            disk.is_left_behind = is_left_behind;
+            disk.reset_baseline();
+        });
         sleep(PAUSE).await;
         if !reclaimer.may_sweep(&member.disk) {
             reclaimer.sweep = None;
+            reclaimer.lagging.forget_counts();
         }
     }
 }
@@ -147,6 +155,9 @@ struct DiskReclaimer {
     sweep: Option<CompactionSweep>,
     /// The expired versions that a round has last tried to free.
     freed: Vec<OldVersions>,
+    lagging: LaggingReplicas,
+    /// See [`LocalDisk::is_left_behind`]. This is the result of the last round.
+    is_left_behind: bool,
     /// See [`FOLLOW_UP`].
     follow_up_until: Instant,
 }
@@ -164,7 +175,8 @@ impl DiskReclaimer {
             .iter()
             .map(|group| group.state().stored_range().clone())
             .collect();
-        let Some(usage) = self.usage_if_short(&member.disk) else {
+        self.lagging.check(member, &groups).await;
+        let Some(usage) = self.usage_if_short(member) else {
             return self.continue_sweep(member, &ranges).await;
         };
 
@@ -203,7 +215,7 @@ impl DiskReclaimer {
         if member.disk.own().level == DiskLevel::Full {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
-        if self.usage_if_short(&member.disk).is_some() {
+        if self.usage_if_short(member).is_some() {
             self.discard(member, histories).await?;
         }
         shrink_log(member).await
@@ -217,6 +229,10 @@ impl DiskReclaimer {
         ranges: &[KeyRange],
         histories: &mut Vec<ReplicaHistory>,
     ) -> Result<()> {
+        if member.disk.own().level == DiskLevel::Normal {
+            histories.retain(|history| self.lagging.has_lost_replica(&history.group));
+        }
+
         // All may be discarded shortly after an earlier discard, or if the versions of deleted keys would free enough space.
         if self.is_following_up() || self.can_deletions_free_disk(usage, ranges).await? {
             return Ok(());
@@ -280,15 +296,18 @@ impl DiskReclaimer {
         Ok(2 * deleted_bytes > missing_bytes)
     }
 
-    /// Returns the usage of the disk if it is full, or if it is low on space during a follow-up. Otherwise returns `None`,
-    /// and no history may be discarded.
-    fn usage_if_short(&self, disk: &DiskSpace) -> Option<DiskUsage> {
-        let min_level = if self.is_following_up() {
-            DiskLevel::Low
-        } else {
+    /// Returns the usage of the disk if it is full, or during a follow-up if it is low on space or a shard has lost a
+    /// replica. Otherwise returns `None`, and no history may be discarded.
+    fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
+        let has_lost_replica = |group: &Arc<Group>| self.lagging.has_lost_replica(group);
+        let min_level = if !self.is_following_up() {
             DiskLevel::Full
+        } else if member.multiraft().groups().iter().any(has_lost_replica) {
+            DiskLevel::Normal
+        } else {
+            DiskLevel::Low
         };
-        let own = disk.own();
+        let own = member.disk.own();
         if own.level < min_level {
             return None;
         }
@@ -296,7 +315,7 @@ impl DiskReclaimer {
     }
 
     /// Has the leaders discard the old versions, and frees their space on this node.
-    async fn discard(&self, member: &Member, histories: Vec<ReplicaHistory>) -> Result<()> {
+    async fn discard(&mut self, member: &Member, histories: Vec<ReplicaHistory>) -> Result<()> {
         tracing::warn!(
             shards = histories.len(),
             "discarding old versions and changes early, to free disk space"
@@ -310,13 +329,19 @@ impl DiskReclaimer {
             .collect()
             .await;
 
-        // Free the space even if some leaders have failed, and report their errors afterwards.
-        let versions: Vec<_> = histories
+        // Free the space even if some leaders have failed, and report their errors afterwards. But don't compact versions
+        // that are still needed: this would copy all of them, and could use up the disk.
+        let discarded: Vec<_> = histories
             .into_iter()
+            .filter(|history| history.group.state().safe_point >= history.versions.newest)
             .map(|history| history.versions)
             .collect();
-        self.free(member, &versions).await?;
-        results.into_iter().collect()
+        if !discarded.is_empty() {
+            self.free(member, &discarded).await?;
+        }
+        let applied: Vec<bool> = results.into_iter().collect::<Result<_>>()?;
+        self.is_left_behind = applied.contains(&false);
+        Ok(())
     }
 
     /// Removes expired versions from the history, and from the files of their keys.
@@ -416,10 +441,10 @@ async fn shrink_log(member: &Member) -> Result<()> {
     Ok(())
 }
 
-/// Has the leader discard the history of a shard, and waits until this node's replica has applied that.
-async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Result<()> {
+/// Has the leader discard the history of a shard, and returns whether this node's replica has applied that in time.
+async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Result<bool> {
     if group.state().safe_point >= through {
-        return Ok(());
+        return Ok(true);
     }
     let shard = group.id();
     let leader = group
@@ -431,9 +456,8 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
         .send(member.multiraft(), leader, &request, CALL_TIMEOUT)
         .await?;
     let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
-    applied.map_err(|_| {
-        Error::unavailable(format!(
-            "this node's replica of shard {shard} is behind its leader"
-        ))
-    })
+    if applied.is_err() {
+        tracing::warn!(%shard, "can't discard old versions, because this node's replica is behind its leader");
+    }
+    Ok(applied.is_ok())
 }

@@ -95,7 +95,8 @@ fn number(text: &str, mark: char, separators: &[char]) -> Option<String> {
     let groups: Vec<&str> = whole.split(separators).collect();
     if let [first, rest @ ..] = &groups[..]
         && !rest.is_empty()
-        && (!(1..=3).contains(&first.len())
+        && (!exponent.is_empty()
+            || !(1..=3).contains(&first.len())
             || first.starts_with('0')
             || rest.iter().any(|group| group.len() != 3))
     {
@@ -133,6 +134,7 @@ mod tests {
             ("+007", None, false, Ok("7")),
             ("-.5", None, true, Ok("-0.5")),
             ("1.25E+03", None, false, Ok("1.25e3")),
+            ("1.200E+03", None, true, Ok("1.200e3")),
             ("1.234", None, false, Ok("1.234")),
             ("0.234", None, true, Ok("0.234")),
             (" ", None, false, Ok("null")),

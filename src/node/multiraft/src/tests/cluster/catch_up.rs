@@ -344,3 +344,38 @@ async fn a_new_sender_notices_each_kind_of_change_in_the_compared_ranges() {
         }
     }
 }
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_entry_is_purged() {
+    let sent = SentBytes::default();
+    let _recording = metrics::set_default_local_recorder(&sent);
+    let cluster = Cluster::start(3, Timing::fast()).await;
+    cluster.create_group().await;
+    cluster.execute_all(puts(0..1, 10)).await;
+    cluster.converge().await;
+    let (leader, _) = cluster.leader(None).await;
+    let follower = if leader.node() == ABSENT {
+        node(2)
+    } else {
+        ABSENT
+    };
+    let position = leader.applied_index();
+
+    let receiver = cluster.multiraft(follower);
+    receiver.set_disk_pressure(crate::DiskPressure::Exhausted);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.execute_all(puts(1..3, 10)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(leader.position_in_log(follower), Some(position));
+
+    let sender = cluster.multiraft(leader.node());
+    sender.purge_log(leader.clone(), position + 1).await;
+    eventually("the purge", async || {
+        leader.position_in_log(follower).is_none()
+    })
+    .await;
+    receiver.set_disk_pressure(crate::DiskPressure::Normal);
+    cluster.converge().await;
+    assert!(sent.0.load(Ordering::Relaxed) > 0);
+    cluster.stop().await;
+}
