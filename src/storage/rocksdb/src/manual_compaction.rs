@@ -7,6 +7,9 @@
 //! - no automatic compaction runs beside a part;
 //! - a part begins only when the files that earlier ones have replaced are gone, which an open scan can delay;
 //! - the parts shrink with the free space.
+//!
+//! A part can still overlap more files than fit. It then reports its failure only when its files are gone, because the
+//! caller's next attempt begins with a flush.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +27,7 @@ const TIGHT_FILES: u64 = 36;
 const FREE_SPACE_SHARE: u64 = 8;
 const MIN_PART_BYTES: u64 = 3 << 20;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A file of a table. Files are ordered by their first keys.
@@ -68,19 +72,23 @@ impl Database {
             if is_tight {
                 self.wait_for_replaced_files()?;
             }
-            let part_bytes = usual_part_bytes.min(measure_free_bytes()? / FREE_SPACE_SHARE);
+            let free_bytes = measure_free_bytes()?;
+            let part_bytes = usual_part_bytes.min(free_bytes / FREE_SPACE_SHARE);
             rest = after_part(rest, part_bytes);
 
             let mut options = CompactOptions::default();
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
             options.set_exclusive_manual_compaction(is_tight);
-            let Some(next) = rest.first() else {
-                let last_part = KeyRange::new(start, range.end.clone());
-                return self.compact_part(table, &last_part, &options);
-            };
-            let part = KeyRange::new(start, Some(next.start.clone()));
-            self.compact_part(table, &part, &options)?;
-            start = next.start.clone();
+            let next_start = rest.first().map(|next| next.start.clone());
+            let part = KeyRange::new(start, next_start.clone().or(range.end.clone()));
+            if let Err(error) = self.compact_part(table, &part, &options) {
+                wait_for_space(free_bytes / 2, &measure_free_bytes)?;
+                return Err(error);
+            }
+            match next_start {
+                Some(next_start) => start = next_start,
+                None => return Ok(()),
+            }
         }
     }
 
@@ -154,6 +162,15 @@ impl Database {
             std::thread::sleep(RELEASE_INTERVAL);
         }
     }
+}
+
+/// Waits until this much space is free again, but at most for [`CLEANUP_TIMEOUT`].
+fn wait_for_space(wanted_bytes: u64, measure_free_bytes: impl Fn() -> Result<u64>) -> Result<()> {
+    let began = Instant::now();
+    while measure_free_bytes()? < wanted_bytes && began.elapsed() < CLEANUP_TIMEOUT {
+        std::thread::sleep(RELEASE_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Returns the files after the first part, which has at least one file, and ends when it has `part_bytes`.
