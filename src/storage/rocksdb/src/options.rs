@@ -238,7 +238,8 @@ impl RocksOptions {
         options.set_max_bytes_for_level_base(first_level_bytes);
         options.set_max_bytes_for_level_multiplier(6.0);
         options.set_level_zero_file_num_compaction_trigger(self.level_zero_files());
-        options.set_max_compaction_bytes(12 * self.file_bytes);
+        // A node keeps the space for twelve files. RocksDB checks this limit only between files, and so exceeds it.
+        options.set_max_compaction_bytes(8 * self.file_bytes);
     }
 
     /// The number of flushes after which level 0 is compacted. Together with the first level, they must not exceed the

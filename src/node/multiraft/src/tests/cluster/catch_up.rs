@@ -363,6 +363,7 @@ async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_ent
 
     let receiver = cluster.multiraft(follower);
     receiver.set_disk_pressure(crate::DiskPressure::Exhausted);
+    receiver.set_disk_budget(Some(0), 0);
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.execute_all(puts(1..3, 10)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -375,6 +376,7 @@ async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_ent
     })
     .await;
     receiver.set_disk_pressure(crate::DiskPressure::Normal);
+    receiver.set_disk_budget(None, 0);
     cluster.converge().await;
     assert!(sent.0.load(Ordering::Relaxed) > 0);
     cluster.stop().await;
