@@ -14,7 +14,7 @@ use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_types::{NodeId, ShardId};
 
-/// A follower that is freeing space advances at least once in each of its rounds, which are shorter than this.
+/// A follower that is freeing space advances once in each of its rounds. A round waits for up to 15 s.
 const STALL_TIME: Duration = Duration::from_secs(20);
 
 /// The last entry that a follower has.
@@ -40,8 +40,8 @@ impl LaggingReplicas {
         let earlier = std::mem::take(&mut self.observed_at);
         for group in groups {
             let shard = group.id();
-            let count = self.replica_counts.entry(shard).or_default();
-            *count = group.state().descriptor.replicas.len().max(*count);
+            let members = group.members();
+            self.record_voters(shard, members.voters.len(), members.is_joint);
 
             for &(node, _) in &full_disks {
                 let Some(index) = group.position_in_log(node) else {
@@ -59,14 +59,41 @@ impl LaggingReplicas {
         }
     }
 
+    /// During a move, the old and the new replica both vote. The end of a move is not a loss.
+    fn record_voters(&mut self, shard: ShardId, voters: usize, is_joint: bool) {
+        if !is_joint {
+            let count = self.replica_counts.entry(shard).or_default();
+            *count = voters.max(*count);
+        }
+    }
+
     pub fn forget_counts(&mut self) {
         self.replica_counts.clear();
     }
 
     /// Whether a shard has fewer replicas than at an earlier check.
     pub fn has_lost_replica(&self, group: &Group) -> bool {
-        let count = group.state().descriptor.replicas.len();
-        let earlier = self.replica_counts.get(&group.id());
-        earlier.is_some_and(|earlier| count < *earlier)
+        self.had_more_than(group.id(), group.members().voters.len())
+    }
+
+    fn had_more_than(&self, shard: ShardId, voters: usize) -> bool {
+        let earlier = self.replica_counts.get(&shard);
+        earlier.is_some_and(|earlier| voters < *earlier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_is_a_loss_but_a_move_is_not() {
+        let shard = ShardId(1);
+        let mut lagging = LaggingReplicas::default();
+        lagging.record_voters(shard, 3, false);
+        lagging.record_voters(shard, 4, true);
+        assert!(!lagging.had_more_than(shard, 3));
+        lagging.record_voters(shard, 2, false);
+        assert!(lagging.had_more_than(shard, 2));
     }
 }
