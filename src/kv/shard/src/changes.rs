@@ -460,10 +460,8 @@ fn read_last_values(
 
     let mut finder = VersionFinder::new(view, through, Direction::Forward);
     for (key, (change, commit_ts)) in sorted {
-        let version = match mvcc::current(view, key, Timestamp::ZERO)? {
-            Some(newest) => finder.find(key, newest, is_wanted)?,
-            None => None,
-        };
+        let read_newest = || mvcc::current(view, key, Timestamp::ZERO);
+        let version = finder.find(key, read_newest, is_wanted)?;
         set_value(view, change, commit_ts, version)?;
     }
     Ok(())

@@ -19,7 +19,7 @@ use rocksdb::ColumnFamily;
 
 use super::database::{Database, TableReader};
 use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
-use kvorum_rows::engine::{Family, KeyValue, RowIter};
+use kvorum_rows::engine::{BorrowedRow, Family, KeyValue, RowCursor, RowIter};
 use kvorum_types::{Direction, Error, KeyRange, Result, key_after};
 
 const BLOCK_BYTES: usize = 16 * 1024;
@@ -84,27 +84,62 @@ impl Block {
         check_complete(&rows)?;
         Ok(None)
     }
+}
 
-    /// Returns the rows in `range`. They share the memory of the block.
-    fn unpack(&self, range: &KeyRange, direction: Direction) -> Result<Vec<Result<KeyValue>>> {
-        let mut encoded = self.rows();
-        let mut rows = Vec::new();
-        for (key, value) in &mut encoded {
-            if range.contains(key)
-                && let Some(value) = value
-            {
-                rows.push(Ok((
-                    self.encoded.slice_ref(key),
-                    self.encoded.slice_ref(value),
-                )));
+/// A scan of packed rows.
+struct PackedRows<'a> {
+    blocks: RowIter<'a>,
+    range: KeyRange,
+    direction: Direction,
+    /// A copy of the current block, because asking RocksDB for it costs more than decoding a row.
+    block: Vec<u8>,
+    /// Where the remaining rows of the current block begin. The last one is the current row.
+    offsets: Vec<usize>,
+    /// Whether the current block reaches the end of a forward scan.
+    is_last_block: bool,
+}
+
+impl PackedRows<'_> {
+    /// Moves to the next block, and finds its rows in the range. Returns false if there is no further block.
+    fn next_block(&mut self) -> Result<bool> {
+        if self.is_last_block {
+            return Ok(false);
+        }
+        let Some((last_key, block)) = self.blocks.advance()? else {
+            return Ok(false);
+        };
+        let reaches_end = self.range.end.as_ref().is_some_and(|end| end <= last_key);
+        block.clone_into(&mut self.block);
+
+        let mut rest = EncodedRows(block);
+        let mut offset = 0;
+        for (key, value) in &mut rest {
+            if value.is_some() && self.range.contains(key) {
+                self.offsets.push(offset);
             }
+            offset += rows::encoded_bytes((key, value));
         }
-        check_complete(&encoded)?;
+        check_complete(&rest)?;
 
-        if direction == Direction::Reverse {
-            rows.reverse();
+        if self.direction == Direction::Forward {
+            self.offsets.reverse();
+            self.is_last_block = reaches_end;
         }
-        Ok(rows)
+        Ok(true)
+    }
+}
+
+impl RowCursor for PackedRows<'_> {
+    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
+        self.offsets.pop();
+        while self.offsets.is_empty() && self.next_block()? {}
+        Ok(self.current())
+    }
+
+    fn current(&self) -> Option<BorrowedRow<'_>> {
+        let offset = *self.offsets.last()?;
+        let (key, value) = EncodedRows(&self.block[offset..]).next()?;
+        Some((key, value?))
     }
 }
 
@@ -167,25 +202,25 @@ pub(super) fn scan<'a>(
     range: &KeyRange,
     direction: Direction,
 ) -> RowIter<'a> {
-    // The rows are in the blocks that end inside the range, and in the one that spans its end. That one is looked up only
-    // when the scan reaches it.
-    let inside = reader
-        .scan(blocks, range, direction)
-        .map(|row| row.map(Block::from_row));
-    let end = range.end.clone();
-    let find_end = move || find(reader, blocks, end.as_ref()?).transpose();
-    let at_end = std::iter::once_with(find_end).flatten();
-    let in_order: Box<dyn Iterator<Item = Result<Block>> + 'a> = match direction {
-        Direction::Forward => Box::new(inside.chain(at_end)),
-        Direction::Reverse => Box::new(at_end.chain(inside)),
+    // The rows are in the blocks that end inside the range, and in the one that spans its end.
+    let end = match (&range.end, direction) {
+        (None, _) => None,
+        (Some(end), Direction::Forward) => rest_of_stream(end).end,
+        (Some(end), Direction::Reverse) => match find(reader, blocks, end) {
+            Ok(Some(spanning)) => Some(key_after(&spanning.last_key)),
+            Ok(None) => Some(end.clone()),
+            Err(error) => return RowIter::failed(error),
+        },
     };
-
-    let range = range.clone();
-    let rows = in_order.flat_map(move |block| {
-        let unpacked = block.and_then(|block| block.unpack(&range, direction));
-        unpacked.unwrap_or_else(|error| vec![Err(error)])
-    });
-    RowIter::from_rows(rows)
+    let last_keys = KeyRange::new(range.start.clone(), end);
+    RowIter::new(PackedRows {
+        blocks: reader.scan(blocks, &last_keys, direction),
+        range: range.clone(),
+        direction,
+        block: Vec::new(),
+        offsets: Vec::new(),
+        is_last_block: false,
+    })
 }
 
 /// Returns a range of blocks that contain only rows of `range`.

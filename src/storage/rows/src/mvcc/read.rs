@@ -57,11 +57,9 @@ fn has_value(row: &VersionRow) -> bool {
 /// Returns the version of `key` in a snapshot at `ts`, or `None` if the key did not exist. `ts` must not be
 /// below the safe point, because the result would then depend on garbage collection.
 pub fn at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Option<VersionRow>> {
-    let Some(newest) = current(view, key, Timestamp::ZERO)? else {
-        return Ok(None);
-    };
+    let read_newest = || current(view, key, Timestamp::ZERO);
     let mut finder = VersionFinder::new(view, ts, Direction::Forward);
-    let row = finder.find(key, newest, |other| other == key)?;
+    let row = finder.find(key, read_newest, |other| other == key)?;
     Ok(row.filter(has_value))
 }
 
@@ -219,10 +217,10 @@ impl<'v> VersionScan<'v> {
         };
         if VersionSummary::of(raw)?.commit_ts > self.ts {
             // The latest version is too new, so look in the history.
-            let newest = VersionRow::decode(Bytes::copy_from_slice(raw))?;
+            let read_newest = || VersionRow::decode(Bytes::copy_from_slice(raw)).map(Some);
             let older = self
                 .finder
-                .find(key, newest, |key| self.range.contains(key))?;
+                .find(key, read_newest, |key| self.range.contains(key))?;
             self.older = older.filter(has_value).map(|row| row.raw);
             return Ok(Some((key, self.older.as_deref())));
         }

@@ -67,6 +67,16 @@ impl VersionRow {
         Ok(self.version.with_value(value))
     }
 
+    /// Estimates how often the key was written after `ts`, from the rate of the writes that the skip pointer spans. Returns 0
+    /// if this rate is unknown.
+    pub(super) fn estimate_writes_since(&self, ts: Timestamp) -> u64 {
+        let age = |earlier: Timestamp| self.version.commit_ts.0.saturating_sub(earlier.0);
+        match age(self.skip.to).checked_div(self.skip.steps.into()) {
+            Some(interval) => age(ts) / interval.max(1),
+            None => 0,
+        }
+    }
+
     /// Returns the record with an empty value, or `None` for a tombstone.
     pub fn record_without_value(&self) -> Option<Record> {
         let empty = self.version.value.as_ref().map(|_| Bytes::new());

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Which way is shorter is unknown in advance, so both advance in turn, at about the same cost. Together, they need at most
-//! about twice as long as the better one.
+//! about twice as long as the better one. If the recent writes of a key suggest a long walk, the sweep gets the first turn.
 
 use std::collections::BTreeMap;
 
@@ -23,10 +23,10 @@ use crate::engine::{Family, RowIter, View};
 use crate::shard_history;
 use kvorum_types::{Direction, Result, ShardId, Timestamp};
 
-/// The sweep reads this many rows for each step of a walk.
-const ROWS_PER_STEP: usize = 32;
-/// The sweep begins after this many steps that have not reached their version, because opening it costs as much.
-const STEPS_BEFORE_SWEEP: usize = 16;
+/// A step of a walk costs about as much as sweeping this many rows.
+const ROWS_PER_STEP: u64 = 128;
+/// A turn of the sweep is worth this many steps, so that opening it is a small part of its cost.
+const STEPS_PER_TURN: u64 = 4;
 /// The versions that the sweep keeps. This is more than a page of rows or changes needs.
 const MAX_FOUND_BYTES: usize = 3 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 96;
@@ -36,7 +36,9 @@ pub struct VersionFinder<'v> {
     ts: Timestamp,
     /// The order in which the caller asks for keys.
     direction: Direction,
-    missed_steps: usize,
+    asked_keys: usize,
+    /// The steps, taken or expected, for which the sweep has not had a turn yet.
+    credit_steps: u64,
     /// One for each shard history that a walk has entered.
     sweeps: BTreeMap<ShardId, RowIter<'v>>,
     /// The encoded versions at `ts` that the sweeps have passed.
@@ -51,46 +53,64 @@ impl<'v> VersionFinder<'v> {
             view,
             ts,
             direction,
-            missed_steps: 0,
+            asked_keys: 0,
+            credit_steps: 0,
             sweeps: BTreeMap::new(),
             found: BTreeMap::new(),
             found_bytes: 0,
         }
     }
 
-    /// Returns the last version of `key` at or before the timestamp, which may be a tombstone. `newest` is its latest
-    /// version. `is_wanted` tells whether the caller may ask for a key, now or later.
+    /// Returns the last version of `key` at or before the timestamp, which may be a tombstone. `read_newest` returns its
+    /// latest version, and is called only if a walk is needed. `is_wanted` tells whether the caller may ask for a key, now or
+    /// later.
     ///
     /// # Errors
     ///
-    /// Errors of the engine, and `Corrupt` if a row is malformed.
+    /// Errors of the engine and of `read_newest`, and `Corrupt` if a row is malformed.
     pub fn find(
         &mut self,
         key: &[u8],
-        newest: VersionRow,
+        read_newest: impl FnOnce() -> Result<Option<VersionRow>>,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<Option<VersionRow>> {
-        let mut row = newest;
-        while row.version.commit_ts > self.ts {
-            if let Some(raw) = self.found.remove(key) {
-                self.found_bytes -= entry_bytes(key, &raw);
-                return VersionRow::decode(raw).map(Some);
-            }
-            match step_back(self.view, key, &row, self.ts)? {
-                Some(older) => row = older,
-                None => return Ok(None),
-            }
-            if row.version.commit_ts > self.ts {
-                self.missed_steps += 1;
-                if self.missed_steps > STEPS_BEFORE_SWEEP {
-                    self.sweep(row.shard, key, &is_wanted)?;
+        self.asked_keys += 1;
+        if let Some(row) = self.take_found(key)? {
+            return Ok(Some(row));
+        }
+        let mut row = match read_newest()? {
+            Some(newest) if newest.version.commit_ts > self.ts => newest,
+            newest => return Ok(newest),
+        };
+        if row.estimate_writes_since(self.ts) > STEPS_PER_TURN {
+            self.credit_steps += STEPS_PER_TURN;
+        }
+
+        loop {
+            if self.credit_steps >= STEPS_PER_TURN {
+                self.credit_steps -= STEPS_PER_TURN;
+                self.sweep(row.shard, key, &is_wanted)?;
+                if let Some(row) = self.take_found(key)? {
+                    return Ok(Some(row));
                 }
             }
+            match step_back(self.view, key, &row, self.ts)? {
+                Some(older) if older.version.commit_ts > self.ts => row = older,
+                older => return Ok(older),
+            }
+            self.credit_steps += 1;
         }
-        Ok(Some(row))
     }
 
-    /// Reads the next rows of a shard's history, and keeps the wanted versions from `next_key` on.
+    fn take_found(&mut self, key: &[u8]) -> Result<Option<VersionRow>> {
+        let Some(raw) = self.found.remove(key) else {
+            return Ok(None);
+        };
+        self.found_bytes -= entry_bytes(key, &raw);
+        VersionRow::decode(raw).map(Some)
+    }
+
+    /// Reads the rows of one turn from a shard's history, and keeps the wanted versions from `next_key` on.
     fn sweep(
         &mut self,
         shard: ShardId,
@@ -101,7 +121,7 @@ impl<'v> VersionFinder<'v> {
             let range = shard_history::between(shard, self.ts, Timestamp::MAX);
             self.view.scan(Family::History, &range, Direction::Forward)
         });
-        for _ in 0..ROWS_PER_STEP {
+        for _ in 0..STEPS_PER_TURN * ROWS_PER_STEP {
             let Some((row, raw)) = rows.advance()? else {
                 break;
             };
@@ -116,6 +136,11 @@ impl<'v> VersionFinder<'v> {
                 self.found_bytes += entry_bytes(key, raw);
                 let copy = Bytes::copy_from_slice;
                 self.found.insert(copy(key), copy(raw));
+
+                // A get needs no further rows.
+                if self.asked_keys == 1 && key == next_key {
+                    break;
+                }
             }
         }
 

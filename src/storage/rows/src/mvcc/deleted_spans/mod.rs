@@ -226,18 +226,17 @@ impl DeletedSpans {
 /// Returns the timestamp of the newest tombstone in `range`, or `None` if the range has a value or too many rows.
 fn newest_tombstone(view: &dyn View, range: &KeyRange) -> Result<Option<Timestamp>> {
     let mut newest = Timestamp::ZERO;
-    let rows = view.scan(Family::Current, range, Direction::Forward);
-    for (number, row) in rows.enumerate() {
-        let (_, raw) = row?;
-        let Some(deleted_at) = tombstone_ts(&raw)? else {
+    let mut rows = view.scan(Family::Current, range, Direction::Forward);
+    for _ in 0..=2 * MAX_RUN_ROWS {
+        let Some((_, raw)) = rows.advance()? else {
+            return Ok(Some(newest));
+        };
+        let Some(deleted_at) = tombstone_ts(raw)? else {
             return Ok(None);
         };
-        if number >= 2 * MAX_RUN_ROWS {
-            return Ok(None);
-        }
         newest = newest.max(deleted_at);
     }
-    Ok(Some(newest))
+    Ok(None)
 }
 
 struct SkippingView<'v> {

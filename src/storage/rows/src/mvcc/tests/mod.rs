@@ -181,7 +181,7 @@ fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_writt
                 reads: Cell::new(0),
             };
             assert_eq!(row, at(&counting, &key, ts).expect("reads"));
-            assert!(counting.reads.get() < 55, "{}", counting.reads.get());
+            assert!(counting.reads.get() < 12, "{}", counting.reads.get());
         };
 
         let ts = Timestamp(rounds * KEYS * 3 / 5);
@@ -194,7 +194,12 @@ fn a_scan_of_an_old_snapshot_needs_few_lookups_however_often_its_keys_were_writt
             let scanned: Vec<_> = scanned.map(|row| row.expect("reads")).collect();
             assert_eq!(scanned.len() as u64, KEYS);
             let lookups = u64::from(counting.reads.get());
-            assert!(lookups <= KEYS * 11 / 10, "{lookups} after {rounds} rounds");
+            let limit = if rounds == 3 {
+                KEYS * 11 / 10
+            } else {
+                KEYS / 20
+            };
+            assert!(lookups <= limit, "{lookups} after {rounds} rounds");
             for found in scanned {
                 check(found, ts);
             }
