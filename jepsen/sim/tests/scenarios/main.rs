@@ -12,6 +12,7 @@ mod fairness;
 mod full_followers;
 mod growth;
 mod idle_subscribers;
+mod large_writes;
 mod load_splits;
 mod narrow_links;
 mod operation_costs;

@@ -231,6 +231,15 @@ impl Group {
         self.env.disk_budget.room_bytes()
     }
 
+    /// Waits for up to a second if this node's disk is saturated, so that small writes can pass a large one.
+    pub async fn yield_to_small_writes(&self) {
+        let congestion = &self.env.writer.status.congestion;
+        if let Some(end) = congestion.pause_end(tokio::time::Instant::now()) {
+            kvorum_platform::count_work("congestion_pauses", 1);
+            tokio::time::sleep_until(end).await;
+        }
+    }
+
     /// Reserves this node's disk space for an entry of `size_bytes`, before it is proposed. Keep the result until the
     /// proposal has ended. Entries of less than 64 KiB always fit.
     ///

@@ -2,6 +2,7 @@
 
 pub(super) mod cache;
 mod catch_up;
+mod congestion;
 pub(super) mod discarded;
 mod placeholders;
 pub(super) mod purge;

@@ -21,12 +21,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{SetOnce, oneshot};
+use tokio::time::Instant;
 
+use super::congestion::DiskCongestion;
 use super::reader::Log;
 use crate::TypeConfig;
 use kvorum_platform::thread::{self, DedicatedThread, DelayCause, ThreadInbox, ThreadQueue};
@@ -241,7 +242,9 @@ impl PendingRecord {
             .map(|bytes| status.count_record(&self.changes, bytes, sync));
         drop(pending);
         if sync {
-            metrics::histogram!("kvorum_log_sync_duration_seconds").record(began.elapsed());
+            let ended = Instant::now();
+            metrics::histogram!("kvorum_log_sync_duration_seconds").record(ended - began);
+            status.congestion.record_write(began, ended);
         }
 
         if let Err(error) = &result {
@@ -260,7 +263,7 @@ fn payload_bytes(change: &LogChange) -> u64 {
     }
 }
 
-/// The totals of all writes, and the error that has stopped the writer.
+/// The totals and the delays of all writes, and the error that has stopped the writer.
 #[derive(Default, Debug)]
 pub(crate) struct LogWriterStatus {
     pub records: AtomicU64,
@@ -268,6 +271,7 @@ pub(crate) struct LogWriterStatus {
     pub bytes: AtomicU64,
     /// The number of records that were written with a sync.
     pub syncs: AtomicU64,
+    pub congestion: DiskCongestion,
     failure: SetOnce<Error>,
 }
 

@@ -224,7 +224,15 @@ impl Sequencer {
     /// Waits until the node and its store have room for a large command.
     async fn admit(&self, operation: &Operation, budget: CommandBudget) -> Result<BytePermit> {
         let size_bytes = allowance_bytes(operation, budget, self.row_allowance.capacity_bytes());
-        let permit = self.row_allowance.acquire(size_bytes).await;
+        let permit = match self.row_allowance.try_acquire(size_bytes) {
+            Some(permit) => permit,
+            // Only large commands that queue up can saturate the disk. If there are few, a slow disk is no reason to pause.
+            None => {
+                let permit = self.row_allowance.acquire(size_bytes).await;
+                self.group.yield_to_small_writes().await;
+                permit
+            }
+        };
         let replica = self.group.replica();
         replica
             .pause_before_proposal(operation.size_bytes())
