@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +28,8 @@ const RECENT: i64 = 12;
 pub struct TemporalWorkload {
     program: OnceLock<SdkProgram>,
     started: AtomicI64,
+    /// Whether the previous request has started a new workflow.
+    has_just_started: AtomicBool,
     signals: AtomicI64,
 }
 
@@ -64,6 +66,11 @@ impl TemporalWorkload {
     fn newest(&self) -> i64 {
         self.started.load(Ordering::Relaxed)
     }
+
+    fn signal(&self, workflow: i64) -> WorkloadRequest {
+        let number = self.signals.fetch_add(1, Ordering::Relaxed);
+        request(workflow, Function::Signal, OpValue::Int(number))
+    }
 }
 
 impl Workload for TemporalWorkload {
@@ -81,15 +88,19 @@ impl Workload for TemporalWorkload {
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
+        // At a low rate of requests, all other workflows have already closed, and would receive no signal.
+        if self.has_just_started.swap(false, Ordering::Relaxed) && rng.random_bool(0.5) {
+            return self.signal(self.newest());
+        }
+
         let recent = (self.newest() - rng.random_range(0..RECENT)).max(0);
         match rng.random_range(0..100) {
-            0..15 => start(self.started.fetch_add(1, Ordering::Relaxed) + 1),
+            0..15 => {
+                self.has_just_started.store(true, Ordering::Relaxed);
+                start(self.started.fetch_add(1, Ordering::Relaxed) + 1)
+            }
             15..20 => start(recent),
-            20..45 => request(
-                recent,
-                Function::Signal,
-                OpValue::Int(self.signals.fetch_add(1, Ordering::Relaxed)),
-            ),
+            20..45 => self.signal(recent),
             _ => request(recent, Function::Read, OpValue::Nil),
         }
     }
