@@ -19,7 +19,7 @@ use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureSc
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::oid_registry::OID_PKCS1_SHA1WITHRSA;
-use x509_parser::x509::X509Version;
+use x509_parser::x509::{SubjectPublicKeyInfo, X509Version};
 
 /// The most certificates that a server may send in addition to its own.
 const MAX_INTERMEDIATES: usize = 16;
@@ -164,8 +164,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> TlsResult<HandshakeSignatureValid> {
-        let certificate = parse(certificate)?;
-        let key = &certificate.public_key().subject_public_key.data;
+        let key = &public_key(certificate)?.subject_public_key.data;
         let schemes = self.algorithms.mapping.iter();
         let is_valid = schemes
             .filter(|(scheme, _)| *scheme == signed.scheme)
@@ -188,8 +187,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> TlsResult<HandshakeSignatureValid> {
-        let certificate = parse(certificate)?;
-        let key = certificate.public_key().raw.into();
+        let key = public_key(certificate)?.raw.into();
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
     }
 
@@ -203,6 +201,10 @@ fn parse<'c>(der: &'c CertificateDer<'_>) -> TlsResult<X509Certificate<'c>> {
         Ok((_, certificate)) => Ok(certificate),
         Err(_) => Err(CertificateError::BadEncoding.into()),
     }
+}
+
+fn public_key<'c>(der: &'c CertificateDer<'_>) -> TlsResult<SubjectPublicKeyInfo<'c>> {
+    Ok(parse(der)?.tbs_certificate.subject_pki)
 }
 
 fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> TlsResult<()> {
