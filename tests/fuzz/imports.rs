@@ -28,10 +28,9 @@ pub fn imports(data: &[u8]) -> bool {
                 csv::CsvReader::new(header.map_or(dialects[0], |header| header.dialect));
             !records(|| reader.next(&mut input)).is_empty()
         }
-        1 if matches!(input.skip_whitespace(), Ok(Some(b'['))) => {
-            let mut reader = array::ArrayReader::default();
+        1 if let Ok(Some(mut reader)) = array::ArrayReader::detect(&mut input) => {
             let elements = records(|| reader.next(&mut input));
-            elements.iter().filter(|(_, text)| object(text)).count() > 0
+            elements.iter().filter(|next| object(&next.bytes)).count() > 0
         }
         1 | 2 => object(data),
         _ => text::read(file(), 1 << 20)

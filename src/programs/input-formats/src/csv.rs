@@ -18,7 +18,7 @@ pub struct Dialect {
     pub keeps_spaces: bool,
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Row {
     /// The line on which the row starts.
     pub line: u64,
@@ -56,12 +56,15 @@ impl CsvReader {
     /// one lacks a closing quote. No line is read more than twice.
     pub fn next(&mut self, input: &mut LineReader) -> ReadResult<Option<Row>> {
         let mut row = self.peek(input, 0);
-        if let (Err(ReadError::Line(bad)), 2..) = (&mut row, self.line_count) {
+        if let Err(ReadError::Line(bad)) = &mut row
+            && self.line_count > 1
+        {
             let last_line = bad.line + self.line_count as u64 - 1;
             if bad.line < self.repeated_until {
                 bad.reason += &format!("; the row extends to line {last_line}");
             } else {
-                (self.repeated_until, self.line_count) = (last_line, 1);
+                self.repeated_until = last_line;
+                self.line_count = 1;
             }
         }
         input.advance(self.line_count);
@@ -70,26 +73,35 @@ impl CsvReader {
 
     /// Parses the row that follows the next `index` lines, without consuming it.
     pub(crate) fn peek(&mut self, input: &mut LineReader, index: usize) -> ReadResult<Option<Row>> {
-        let (delimiter, trims) = (self.dialect.delimiter, !self.dialect.keeps_spaces);
+        let delimiter = self.dialect.delimiter;
         self.line_count = 0;
         let Some(first) = input.peek(index)? else {
             return Ok(None);
         };
         self.line_count = 1;
         let first = first.as_ref().map_err(Clone::clone)?;
-        let (line, mut raw) = (first.number, first.bytes.clone());
-        let (mut fields, mut is_trimmed, mut position) = (Vec::new(), false, 0);
+        let line = first.number;
+        let mut raw = first.bytes.clone();
+        let mut row = Row {
+            line,
+            ..Row::default()
+        };
+        let mut position = 0;
         let mut output = [0; 1024];
+        let is_padding = |byte: &u8| matches!(byte, b' ' | b'\t') && *byte != delimiter;
+        let trims = !self.dialect.keeps_spaces;
         let mut is_complete = raw.trim_ascii().is_empty() && (trims || !raw.contains(&delimiter));
         self.parser.reset();
         while !is_complete {
-            let column = fields.len() + 1;
+            let column = row.fields.len() + 1;
             let fail = |fault| bad_line(line, format!("column {column} {fault}: {QUOTE_ADVICE}"));
             // The parser recognises a quote only as the first byte of a field.
-            while trims && matches!(raw[position], b' ' | b'\t') && raw[position] != delimiter {
-                (position, is_trimmed) = (position + 1, true);
+            while trims && is_padding(&raw[position]) {
+                position += 1;
+                row.is_trimmed = true;
             }
-            let (start, mut field) = (position, Vec::new());
+            let start = position;
+            let mut field = Vec::new();
             is_complete = loop {
                 let (result, read, written) = self.parser.read_field(&raw[position..], &mut output);
                 position += read;
@@ -107,29 +119,26 @@ impl CsvReader {
                 self.line_count += 1;
             };
             let finished = self.finish_field(&raw[start..position - 1], &mut field);
-            is_trimmed |= finished.ok_or_else(|| match self.line_count {
+            row.is_trimmed |= finished.ok_or_else(|| match self.line_count {
                 1 => fail("has text after its closing quote"),
                 _ => fail("has a quote that is never closed, or text after its closing quote"),
             })?;
-            fields.push(field);
+            row.fields.push(field);
         }
-        let is_row = |line: &[u8]| {
-            line.is_empty() || memchr::memchr_iter(delimiter, line).count() + 1 == fields.len()
-        };
-        let mut lines = raw.split(|byte| matches!(byte, b'\r' | b'\n'));
-        let may_be_several = self.line_count > 1 && fields.len() > 1 && lines.all(is_row);
-        Ok(Some(Row {
-            line,
-            fields,
-            is_trimmed,
-            may_be_several,
-        }))
+        if self.line_count > 1 && row.fields.len() > 1 {
+            let width = |line: &[u8]| line.split(|byte| *byte == delimiter).count();
+            let mut lines = raw.split(|byte| matches!(byte, b'\r' | b'\n'));
+            row.may_be_several =
+                lines.all(|line| line.is_empty() || width(line) == row.fields.len());
+        }
+        Ok(Some(row))
     }
 
     /// Trims a field, and returns whether that has changed it. `raw` is the field as it is in the file. Returns `None`
     /// if text follows its closing quote.
     fn finish_field(&self, raw: &[u8], field: &mut Vec<u8>) -> Option<bool> {
-        let (length, trims) = (field.len(), !self.dialect.keeps_spaces);
+        let length = field.len();
+        let trims = !self.dialect.keeps_spaces;
         if self.dialect.has_quoting && raw.starts_with(b"\"") {
             let quoted = if trims { raw.trim_ascii_end() } else { raw };
             field.truncate(length.checked_sub(raw.len() - quoted.len())?);

@@ -1,5 +1,7 @@
 //! Finds the header of a CSV file: the first row that has the key column, with any usual delimiter.
 
+use itertools::Itertools;
+
 use crate::csv::{CsvReader, Dialect};
 use crate::lines::{LineReader, ReadError, ReadResult, bad_line};
 use crate::text::{NOT_UTF_8, remark};
@@ -19,6 +21,21 @@ pub struct Header {
 }
 
 impl Header {
+    /// Parses the row that follows the next `index` lines, without consuming it.
+    fn peek(csv: &mut CsvReader, input: &mut LineReader, index: usize) -> ReadResult<Option<Self>> {
+        let Some(row) = csv.peek(input, index)? else {
+            return Ok(None);
+        };
+        let names = row.fields.into_iter().map(String::from_utf8_lossy_owned);
+        Ok(Some(Self {
+            line: row.line,
+            names: names.collect(),
+            dialect: csv.dialect,
+            has_title: false,
+            end: index + csv.line_count,
+        }))
+    }
+
     /// Returns the column with this name. Case matters only if several names differ in nothing else.
     pub fn column(&self, name: &str) -> ReadResult<usize> {
         let exact = self.names.iter().position(|other| other == name);
@@ -31,8 +48,8 @@ impl Header {
 
     fn similar_columns(&self, name: &str) -> Vec<usize> {
         let name = name.trim().to_lowercase();
-        let is_similar = |column: &usize| self.names[*column].trim().to_lowercase() == name;
-        (0..self.names.len()).filter(is_similar).collect()
+        let is_similar = |other: &String| other.trim().to_lowercase() == name;
+        self.names.iter().positions(is_similar).collect()
     }
 
     fn named_columns(&self) -> usize {
@@ -54,7 +71,7 @@ impl Header {
     }
 
     fn error(&self, problem: &str) -> ReadError {
-        let names: String = self.names.join(", ").chars().take(1_000).collect();
+        let names = format!("{:.1000}", self.names.join(", "));
         let reason = format!("{problem}. The columns are: {names}{}", remark(&names));
         bad_line(self.line, reason)
     }
@@ -71,52 +88,42 @@ pub fn find(input: &mut LineReader, key: Option<&str>, dialects: &[Dialect]) -> 
     };
     let has_key = |row: &Header| key.is_some_and(|key| !row.similar_columns(key).is_empty());
     // The errors for the first row with several columns, and for the first row at all.
-    let (mut wide_error, mut first_error) = (None, None);
+    let mut wide_error = None;
+    let mut first_error = None;
     let mut found: Option<Header> = None;
     for index in 0..MAX_LINES {
-        let (mut rows, mut invalid) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut invalid = None;
         for reader in &mut readers {
-            match reader.peek(input, index) {
-                Ok(row) => rows.extend(row.map(|row| {
-                    Header {
-                        line: row.line,
-                        names: row
-                            .fields
-                            .iter()
-                            .map(|name| String::from_utf8_lossy(name).into())
-                            .collect(),
-                        dialect: reader.dialect,
-                        has_title: first_error.is_some(),
-                        end: index + reader.line_count,
-                    }
-                })),
+            match Header::peek(reader, input, index) {
+                Ok(row) => rows.extend(row),
                 Err(error @ ReadError::File(_)) => return Err(error),
                 Err(error) => invalid = invalid.or(Some(error)),
             }
         }
-        if rows.iter().any(|row| row.names.concat().is_empty()) {
+        if rows.iter().any(|row| row.named_columns() == 0) {
             continue;
         }
+        let has_title = first_error.is_some();
         rows.sort_by_key(|row| !row.is_wide());
         let wide = rows.first().filter(|row| row.is_wide());
-        wide_error = wide_error
-            .or(wide.map(|row| row.error(&missing)))
-            .or(invalid);
+        wide_error = wide_error.or(wide.map(|row| row.error(&missing)).or(invalid));
         first_error = first_error.or(rows.first().map(|row| row.error(&missing)));
 
-        let mut matches = rows.into_iter().filter(has_key);
-        match (matches.next(), matches.next()) {
-            (Some(first), Some(second)) if second.is_wide() => {
-                let [one, other] = [&first, &second].map(|row| char::from(row.dialect.delimiter));
-                let reason = format!("the separator can be {one:?} or {other:?}: set --delimiter");
-                return Err(bad_line(first.line, reason));
-            }
-            // A row is a title if the next one has the name of the key column, too, and more other names.
-            (Some(row), _) if found.as_ref().is_none_or(|title| title.is_title_of(&row)) => {
-                found = Some(row);
-            }
-            _ if found.is_some() => break,
-            _ => {}
+        rows.retain(has_key);
+        if let [first, second, ..] = &rows[..]
+            && second.is_wide()
+        {
+            let [one, other] = [first, second].map(|row| char::from(row.dialect.delimiter));
+            let reason = format!("the separator can be {one:?} or {other:?}: set --delimiter");
+            return Err(bad_line(first.line, reason));
+        }
+        // A row is a title if the next one has the name of the key column, too, and more other names.
+        let is_better = |row: &Header| found.as_ref().is_none_or(|title| title.is_title_of(row));
+        match rows.into_iter().next().filter(is_better) {
+            Some(row) => found = Some(Header { has_title, ..row }),
+            None if found.is_some() => break,
+            None => {}
         }
         if found.as_ref().is_some_and(|row| !row.may_be_title()) {
             break;
@@ -125,15 +132,10 @@ pub fn find(input: &mut LineReader, key: Option<&str>, dialects: &[Dialect]) -> 
 
     if found.is_none()
         && let Some(Ok(first)) = input.peek(0)?
-        && matches!(
-            first.text().trim_ascii(),
-            [b'{' | b'['] | [b'{', b'"', ..] | [b'[', b'{', ..]
-        )
+        && let b"{" | b"[" | [b'{', b'"', ..] | [b'[', b'{', ..] = first.text().trim_ascii()
     {
-        return Err(bad_line(
-            first.number,
-            "this is JSON, not CSV: add --format ndjson",
-        ));
+        let reason = "this is JSON, not CSV: add --format ndjson";
+        return Err(bad_line(first.number, reason));
     }
     let empty = || bad_line(1, "the file is empty, but a CSV file needs a header");
     let header = found.ok_or_else(|| wide_error.or(first_error).unwrap_or_else(empty))?;

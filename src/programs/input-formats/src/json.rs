@@ -1,13 +1,11 @@
 //! Extracts keys and values from JSON objects. Numbers are copied as text, so that they keep all digits.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
-use std::fmt;
+use std::collections::BTreeMap;
 
-use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
-use serde_json::error::Category;
+use itertools::Itertools;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
+use serde_json_borrow::Value as BorrowedValue;
 
 use crate::text::{NOT_UTF_8, remark};
 use kvorum_types::Expiry;
@@ -26,63 +24,64 @@ const EXPORTED_FIELDS: [&str; 10] = [
     "lease",
     "expires_unix_ms",
 ];
+const KEY_ADVICE: &str = "for other objects, name the field that is the key with --key";
 
 /// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
 /// unique, because most programs would read only one of two fields with the same name.
 pub fn check_object(text: &[u8]) -> Result<&str, String> {
     let text = str::from_utf8(text).map_err(|_| format!("the text {NOT_UTF_8}"))?;
-    serde_json::from_str::<UniqueNames>(text).map_err(|error| match error.classify() {
-        Category::Eof => format!(
-            "incomplete JSON value ({}): write each record on one line, for example with `jq -c .`",
-            reason(&error)
-        ),
-        Category::Data => reason(&error),
-        _ => {
-            let line = text
-                .lines()
-                .nth(error.line().saturating_sub(1))
-                .unwrap_or_default();
-            explain_syntax(&error, line.as_bytes(), error.column().saturating_sub(1))
+    let value: BorrowedValue<'_> = serde_json::from_str(text).map_err(|error| {
+        if error.is_eof() {
+            let advice = "write each record on one line, for example with `jq -c .`";
+            return format!("incomplete JSON value ({}): {advice}", reason(&error));
         }
+        let line = text.lines().nth(error.line().saturating_sub(1));
+        let offset = error.column().saturating_sub(1);
+        explain_syntax(&error, line.unwrap_or_default().as_bytes(), offset)
     })?;
-    if !text.trim_ascii_start().starts_with('{') {
-        return Err("the value is not a JSON object".to_owned());
+    match duplicate_name(&value) {
+        Some(name) => Err(format!(
+            "duplicate field {name:?}: rename one of the two fields, or one of them would be ignored"
+        )),
+        None if value.is_object() => Ok(text),
+        None => Err("the value is not a JSON object".to_owned()),
     }
-    Ok(text)
+}
+
+fn duplicate_name<'a>(value: &'a BorrowedValue<'a>) -> Option<&'a str> {
+    let Some(fields) = value.as_object() else {
+        return value.as_array()?.iter().find_map(duplicate_name);
+    };
+    let duplicate = fields.keys().duplicates().next();
+    duplicate.or_else(|| fields.values().find_map(duplicate_name))
 }
 
 /// Returns the parser's message without its position, which counts from the start of the record.
 fn reason(error: &serde_json::Error) -> String {
-    let message = error.to_string();
-    message
-        .rsplit_once(" at line ")
-        .map_or(&*message, |(reason, _)| reason)
-        .to_owned()
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    error.to_string().replace(&position, "")
 }
 
 /// Describes a syntax error at an offset in `text`.
 pub(crate) fn explain_syntax(error: &serde_json::Error, text: &[u8], offset: usize) -> String {
     let (before, rest) = text.split_at(offset.min(text.len()));
     let rest = String::from_utf8_lossy(&rest[..rest.len().min(30)]);
+    let follows_comma = before.trim_ascii_end().ends_with(b",");
     let advice = match rest.as_bytes() {
         [b'/', b'/' | b'*', ..] | [b'#', ..] => ": JSON has no comments",
         [b'\'', ..] => ": JSON needs double quotes",
         [b'N', b'a', b'N', ..] | [b'I', b'n', b'f', ..] => {
             ": JSON has neither NaN nor Infinity, so write null or a string"
         }
-        [b',', ..] | [b'}' | b']', ..]
-            if rest == "," || before.trim_ascii_end().ends_with(b",") =>
-        {
+        [b',' | b'}' | b']', ..] if rest == "," || follows_comma => {
             ": JSON allows no trailing comma"
         }
-        _ if !text.trim_ascii_start().starts_with(b"{") => {
-            ": for CSV or plain text, use --format csv or --format lines"
-        }
-        _ => "",
+        _ if text.trim_ascii_start().starts_with(b"{") => "",
+        _ => ": for CSV or plain text, use --format csv or --format lines",
     };
+    let remark = remark(&rest);
     format!(
-        "invalid JSON at `{rest}`{}: {}{advice}",
-        remark(&rest),
+        "invalid JSON at `{rest}`{remark}: {}{advice}",
         reason(error)
     )
 }
@@ -105,17 +104,13 @@ pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
             child(value, &name.replace("~1", "/").replace("~0", "~"))
         }),
     };
-    match found {
-        None => Err(format!("the object has no field {field:?}")),
-        Some(text) if text.starts_with('"') => serde_json::from_str(text)
+    let text = found.ok_or_else(|| format!("the object has no field {field:?}"))?;
+    match text.as_bytes() {
+        [b'"', ..] => serde_json::from_str(text)
             .map(KeyField::String)
             .map_err(|error| format!("field {field:?} is not a string: {error}")),
-        Some(number)
-            if number.starts_with(|first: char| first == '-' || first.is_ascii_digit()) =>
-        {
-            Ok(KeyField::Number(number))
-        }
-        Some(_) => Err(format!("field {field:?} is neither a string nor a number")),
+        [b'-' | b'0'..=b'9', ..] => Ok(KeyField::Number(text)),
+        _ => Err(format!("field {field:?} is neither a string nor a number")),
     }
 }
 
@@ -141,33 +136,23 @@ pub struct ExportedRow {
 pub fn exported_row(object: &str) -> Result<ExportedRow, String> {
     let object: Map<String, Value> =
         parse_json(object.as_bytes()).map_err(|error| format!("invalid JSON: {error}"))?;
-    if let Some(name) = object
-        .keys()
-        .find(|name| !EXPORTED_FIELDS.contains(&name.as_str()))
-    {
+    let is_unknown = |name: &&String| !EXPORTED_FIELDS.contains(&name.as_str());
+    if let Some(name) = object.keys().find(is_unknown) {
         return Err(format!(
-            "the object has the field {name:?}, which exported rows don't have: for other objects, name the \
-             field that is the key with --key"
+            "the object has the field {name:?}, which exported rows don't have: {KEY_ADVICE}"
         ));
     }
     let key = exported_bytes(&object, "key")?;
     let value = exported_bytes(&object, "value")?;
     if object.contains_key("lease") {
-        return Err(
-            "the row has the field \"lease\", but not the time at which that lease ends: create the file with \
-             `kvorum export`"
-                .to_owned(),
-        );
+        let problem = "the row has the field \"lease\", but not the time at which that lease ends";
+        return Err(format!("{problem}: create the file with `kvorum export`"));
     }
+    let invalid = "field \"expires_unix_ms\" must be a whole number of milliseconds since 1970";
     let expiry = match object.get("expires_unix_ms").map(Value::as_u64) {
         None => Expiry::Never,
         Some(Some(unix_ms)) => Expiry::At { unix_ms },
-        Some(None) => {
-            return Err(
-                "field \"expires_unix_ms\" must be a whole number of milliseconds since 1970"
-                    .to_owned(),
-            );
-        }
+        Some(None) => return Err(invalid.to_owned()),
     };
     Ok(ExportedRow { key, value, expiry })
 }
@@ -181,21 +166,26 @@ fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, St
         (None, Some(Value::String(digits))) => hex::decode(digits)
             .map_err(|error| format!("field {hex_name:?} is not hexadecimal: {error}")),
         _ => Err(format!(
-            "an exported row must have a string in either {name:?} or {hex_name:?}: for other objects, name \
-             the field that is the key with --key"
+            "an exported row must have a string in either {name:?} or {hex_name:?}: {KEY_ADVICE}"
         )),
     }
 }
 
 /// Removes whitespace between the tokens of valid JSON.
 pub fn compact(json: &str) -> String {
-    let (mut is_in_string, mut is_escaped) = (false, false);
-    let is_kept = |next: &char| {
-        is_in_string ^= *next == '"' && !is_escaped;
-        is_escaped = *next == '\\' && !is_escaped;
-        is_in_string || !next.is_ascii_whitespace()
-    };
-    json.chars().filter(is_kept).collect()
+    let mut compact = String::with_capacity(json.len());
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    for next in json.chars() {
+        if next == '"' && !is_escaped {
+            is_in_string = !is_in_string;
+        }
+        is_escaped = next == '\\' && !is_escaped;
+        if is_in_string || !next.is_ascii_whitespace() {
+            compact.push(next);
+        }
+    }
+    compact
 }
 
 /// Returns the JSON text of the field `name` of an object, or of the element with the index `name` of an array. The
@@ -203,84 +193,13 @@ pub fn compact(json: &str) -> String {
 fn child<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     let Ok(fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(json) else {
         let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-        let index = name
-            .parse()
-            .ok()
-            .filter(|index: &usize| index.to_string() == name)?;
-        return elements.get(index).map(|element| element.get());
+        let index = (0..elements.len()).find(|index| index.to_string() == name)?;
+        return Some(elements[index].get());
     };
-    let mut similar = fields
-        .iter()
-        .filter(|(other, _)| other.eq_ignore_ascii_case(name))
-        .map(|(_, value)| value);
-    let found = fields
-        .get(name)
-        .or_else(|| similar.next().filter(|_| similar.next().is_none()));
-    found.map(|value| value.get())
-}
-
-/// A JSON value without duplicate field names. Deserializing it only checks the field names, and stores
-/// nothing.
-struct UniqueNames;
-
-/// A field name. It is only copied if it contains escape sequences.
-#[derive(serde::Deserialize)]
-struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
-
-impl<'de> Deserialize<'de> for UniqueNames {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Self)
-    }
-}
-
-impl<'de> Visitor<'de> for UniqueNames {
-    type Value = Self;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a JSON value")
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_unit<E>(self) -> Result<Self, E> {
-        Ok(self)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self, A::Error> {
-        while elements.next_element::<Self>()?.is_some() {}
-        Ok(self)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
-        let mut names = HashSet::new();
-        while let Some(FieldName(name)) = fields.next_key()? {
-            if let Some(name) = names.replace(name) {
-                return Err(A::Error::custom(format!(
-                    "duplicate field {name:?}: rename one of the two fields, or one of them would be ignored"
-                )));
-            }
-            fields.next_value::<Self>()?;
-        }
-        Ok(self)
-    }
+    let is_similar = |other: &&String| other.eq_ignore_ascii_case(name);
+    let only_match = fields.keys().filter(is_similar).exactly_one();
+    let value = fields.get(only_match.map_or(name, String::as_str))?;
+    Some(value.get())
 }
 
 #[cfg(test)]

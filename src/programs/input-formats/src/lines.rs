@@ -32,9 +32,9 @@ pub fn bad_line(line: u64, reason: impl Into<String>) -> ReadError {
     BadLine { line, reason }.into()
 }
 
+/// A line with its line end, or an element of a JSON array with the number of its first line.
 pub struct Line {
     pub number: u64,
-    /// The line with its line end, which is never missing.
     pub bytes: Vec<u8>,
 }
 
@@ -88,27 +88,25 @@ impl LineReader {
         self.ahead.drain(..count);
     }
 
+    /// Reads a line, and adds a line end if the file lacks the last one.
     fn read_line(&mut self) -> io::Result<Result<Line, BadLine>> {
         let line = self.number;
         let mut bytes = Vec::new();
-        loop {
-            let buffer = self.input.fill_buf()?;
-            let length = memchr::memchr2(b'\n', b'\r', buffer).unwrap_or(buffer.len());
-            if length == 0 {
-                break;
+        let mut length = 0;
+        while !matches!(self.peek_byte()?, None | Some(b'\n' | b'\r')) {
+            let buffer = self.input.buffer();
+            let count = memchr::memchr2(b'\n', b'\r', buffer).unwrap_or(buffer.len());
+            length += count;
+            if length <= MAX_LINE_BYTES {
+                bytes.extend_from_slice(&buffer[..count]);
             }
-            if bytes.len() <= MAX_LINE_BYTES {
-                bytes.extend_from_slice(&buffer[..length]);
-            }
-            self.input.consume(length);
+            self.input.consume(count);
         }
-        let is_too_long = bytes.len() > MAX_LINE_BYTES;
-        while self.number == line {
-            let end = self.next_byte()?;
-            self.number += u64::from(end.is_none());
-            bytes.push(end.unwrap_or(b'\n'));
+        bytes.push(self.next_byte()?.unwrap_or(b'\n'));
+        if bytes.ends_with(b"\r") && self.peek_byte()? == Some(b'\n') {
+            bytes.extend(self.next_byte()?);
         }
-        if is_too_long {
+        if length > MAX_LINE_BYTES {
             let reason = format!("the line is longer than the limit of {MAX_LINE_BYTES} bytes");
             return Ok(Err(BadLine { line, reason }));
         }
@@ -121,7 +119,7 @@ impl LineReader {
     }
 
     /// Skips white space, and returns the next byte without consuming it.
-    pub fn skip_whitespace(&mut self) -> io::Result<Option<u8>> {
+    pub(crate) fn skip_whitespace(&mut self) -> io::Result<Option<u8>> {
         while matches!(self.peek_byte()?, Some(b' ' | b'\t' | b'\r' | b'\n')) {
             self.next_byte()?;
         }
@@ -137,7 +135,7 @@ impl LineReader {
         Ok(byte)
     }
 
-    fn peek_byte(&mut self) -> io::Result<Option<u8>> {
+    pub(crate) fn peek_byte(&mut self) -> io::Result<Option<u8>> {
         Ok(self.input.fill_buf()?.first().copied())
     }
 }

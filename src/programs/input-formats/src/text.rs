@@ -12,11 +12,11 @@ const GZIP: &[u8] = b"\x1f\x8b\x08";
 pub type Source = Box<dyn Read + Send>;
 
 /// Returns the content of a file, without a byte order mark. Bytes that are not UTF-16 remain unchanged.
-pub fn decode(file: Source) -> io::Result<Source> {
-    let (mut start, mut file) = peek(file)?;
-    if start.starts_with(GZIP) {
-        (start, file) = peek(Box::new(Gzip(MultiGzDecoder::new(file))))?;
+pub fn decode(mut file: Source) -> io::Result<Source> {
+    if peek(&mut file)?.starts_with(GZIP) {
+        file = Box::new(Gzip(MultiGzDecoder::new(file)));
     }
+    let start = peek(&mut file)?;
     if let Some(format) = other_format(&start) {
         return Err(io::Error::other(format!("it is {format}")));
     }
@@ -34,12 +34,11 @@ struct Undamaged(Source);
 impl Read for Undamaged {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.0.read(buffer)?;
-        match memchr::memmem::find(&buffer[..length], "\u{fffd}".as_bytes()) {
-            None => Ok(length),
-            Some(_) => Err(io::Error::other(
-                "it is in UTF-16, and is damaged or cut off",
-            )),
+        if memchr::memmem::find(&buffer[..length], "\u{fffd}".as_bytes()).is_some() {
+            let reason = "it is in UTF-16, and is damaged or cut off";
+            return Err(io::Error::other(reason));
         }
+        Ok(length)
     }
 }
 
@@ -53,11 +52,13 @@ impl Read for Gzip {
     }
 }
 
-/// Returns the first bytes of a file, and the whole file.
-fn peek(mut file: Source) -> io::Result<(Vec<u8>, Source)> {
+/// Returns the first bytes of a file, without consuming them.
+fn peek(file: &mut Source) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
-    file.by_ref().take(4).read_to_end(&mut start)?;
-    Ok((start.clone(), Box::new(Cursor::new(start).chain(file))))
+    file.take(4).read_to_end(&mut start)?;
+    let rest = std::mem::replace(file, Box::new(io::empty()));
+    *file = Box::new(Cursor::new(start.clone()).chain(rest));
+    Ok(start)
 }
 
 fn other_format(start: &[u8]) -> Option<&'static str> {
@@ -87,21 +88,18 @@ pub fn has_signature(line: &[u8]) -> bool {
 /// Reads a whole file as text whose lines end with `\n`. Fails with `FileTooLarge` if the text exceeds `max_bytes`.
 pub fn read(file: Source, max_bytes: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
-    decode(file)?
-        .take(max_bytes as u64 + 1)
-        .read_to_end(&mut bytes)?;
-    if bytes.len() > max_bytes {
+    let mut limited = decode(file)?.take(max_bytes as u64 + 1);
+    if limited.read_to_end(&mut bytes)? > max_bytes {
         let message = format!("it has more than {max_bytes} bytes, which is the limit");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = unify_line_ends(&String::from_utf8_lossy(valid))
-            .split('\n')
-            .count();
-        io::Error::other(format!("line {line} {NOT_UTF_8}"))
-    })?;
-    Ok(unify_line_ends(&text))
+    let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let text = unify_line_ends(valid);
+    if valid.len() < bytes.len() {
+        let line = text.split('\n').count();
+        return Err(io::Error::other(format!("line {line} {NOT_UTF_8}")));
+    }
+    Ok(text)
 }
 
 /// Converts all line ends to `\n`, and removes the byte order marks of joined files.

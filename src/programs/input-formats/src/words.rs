@@ -16,7 +16,7 @@
 
 use std::sync::LazyLock;
 
-use regex::Regex;
+use regex::{Regex, regex};
 use serde::de::IgnoredAny;
 
 use crate::text::{invisible, remark};
@@ -26,24 +26,16 @@ const QUOTED: &str = r#"'[^']*'|"(?:[^"\\]|\\.)*""#;
 /// The escapes outside quotes. They include all that `printf %q` in bash writes with a backslash.
 const ESCAPE: &str = r#"\\[ \t'"\\|&;()<>!{}*\[\]?^$`,#~]"#;
 
-/// The text up to the next space outside quotes. A quote that is not closed extends to the end of the line.
-static WORD: LazyLock<Regex> =
-    LazyLock::new(|| regex(&format!(r#"^(?:{QUOTED}|['"].*|\\.?|[^ \t])*"#)));
 /// A word that is either quoted as a whole, or has no quotes.
 static UNAMBIGUOUS: LazyLock<Regex> = LazyLock::new(|| {
-    regex(&format!(
-        r#"^(?:(?:{QUOTED})(?:{QUOTED}|{ESCAPE})*|(?:[^'"\\]|{ESCAPE})*)$"#
-    ))
+    let pattern = format!(r#"(?s)^(?:(?:{QUOTED})(?:{QUOTED}|{ESCAPE})*|(?:[^'"\\]|{ESCAPE})*)$"#);
+    Regex::new(&pattern).expect("a valid pattern")
 });
-static OPTION_NAME: LazyLock<Regex> = LazyLock::new(|| regex("^--[a-z-]*="));
-
-fn regex(pattern: &str) -> Regex {
-    Regex::new(&format!("(?s){pattern}")).expect("a valid pattern")
-}
 
 /// The maximum number of characters of the script that an error message shows.
 const MAX_SHOWN_CHARACTERS: usize = 100;
 const SPACES: [char; 2] = [' ', '\t'];
+const CURLY_QUOTES: [char; 3] = ['‘', '“', '„'];
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Word {
@@ -61,20 +53,16 @@ pub fn split(line: &str) -> Result<Vec<Word>> {
     let mut words: Vec<Word> = Vec::new();
     let mut rest = line.trim_start_matches(SPACES);
     while !rest.is_empty() && !rest.starts_with('#') {
-        let (length, text) = match json_length(rest) {
-            Some(length) => (length, rest[..length].to_owned()),
-            None => unquote(
-                rest,
-                words
-                    .first()
-                    .is_some_and(|command| has_options(&command.text)),
-            )?,
+        let may_be_option = words.first().is_some_and(|verb| has_options(&verb.text));
+        let json_length = json_length(rest);
+        let length = json_length.unwrap_or_else(|| word_length(rest));
+        let text = match json_length {
+            Some(_) => rest[..length].to_owned(),
+            None => unquote(rest, length, may_be_option)?,
         };
         let start = line.len() - rest.len();
-        words.push(Word {
-            text,
-            span: start..start + length,
-        });
+        let span = start..start + length;
+        words.push(Word { text, span });
         rest = rest[length..].trim_start_matches(SPACES);
     }
     Ok(words)
@@ -112,14 +100,20 @@ fn json_length(text: &str) -> Option<usize> {
     (rest.is_empty() || rest.starts_with(SPACES)).then(|| values.byte_offset())
 }
 
-/// Returns the length of the first word of `text`, and the word without its quotes.
-fn unquote(text: &str, may_be_option: bool) -> Result<(usize, String)> {
-    let raw = WORD.find(text).map_or(text, |found| found.as_str());
-    let name = OPTION_NAME.find(raw).filter(|_| may_be_option);
+/// The length of the text up to the first space outside quotes. A quote that is not closed extends to the end.
+fn word_length(text: &str) -> usize {
+    let word = regex!(r#"(?s)^(?:'[^']*'?|"(?:[^"\\]|\\.?)*"?|\\.?|[^ \t])*"#).find(text);
+    word.map_or(text.len(), |word| word.end())
+}
+
+/// Returns the word in the first `length` bytes of `text`, without its quotes.
+fn unquote(text: &str, length: usize, may_be_option: bool) -> Result<String> {
+    let raw = &text[..length];
+    let name = regex!("^--[a-z-]*=").find(raw).filter(|_| may_be_option);
     let value = &raw[name.map_or(0, |name| name.end())..];
     let is_quoted = value.starts_with(['\'', '"']);
-    let is_pasted =
-        value.starts_with(['‘', '“', '„']) || value.chars().any(|next| invisible(next).is_some());
+    let has_invisible = value.contains(|next| invisible(next).is_some());
+    let is_pasted = value.starts_with(CURLY_QUOTES) || has_invisible;
     let word = shlex::split(raw).and_then(|mut words| words.pop());
     let problem = match word {
         _ if value.starts_with("$'") => {
@@ -135,27 +129,17 @@ fn unquote(text: &str, may_be_option: bool) -> Result<(usize, String)> {
             ));
         }
         _ if is_pasted && !is_quoted => "needs plain spaces and quotes",
-        Some(word) if UNAMBIGUOUS.is_match(value) => return Ok((raw.len(), word)),
+        Some(word) if UNAMBIGUOUS.is_match(value) => return Ok(word),
         _ if is_quoted => "continues after its closing quote",
         _ if value.contains(['\'', '"']) => "has quotes in the middle",
         _ => "has a backslash outside quotes",
     };
     // Invalid JSON and text in curly quotes can contain spaces.
-    let raw = if raw.starts_with(['{', '[', '‘', '“', '„']) {
-        text
-    } else {
-        raw
-    };
-    let shown: String = raw
-        .trim_ascii_end()
-        .chars()
-        .take(MAX_SHOWN_CHARACTERS)
-        .collect();
-    Err(Error::invalid(format!(
-        "{shown}{} {problem}: {}",
-        remark(raw),
-        quoting_advice(raw)
-    )))
+    let may_have_spaces = raw.starts_with(['{', '[']) || raw.starts_with(CURLY_QUOTES);
+    let raw = if may_have_spaces { text } else { raw };
+    let shown = format!("{:.MAX_SHOWN_CHARACTERS$}", raw.trim_ascii_end());
+    let message = format!("{shown}{} {problem}: {}", remark(raw), quoting_advice(raw));
+    Err(Error::invalid(message))
 }
 
 #[cfg(test)]

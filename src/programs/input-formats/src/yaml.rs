@@ -10,28 +10,20 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
         let mut reason = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
         let index = error.location().and_then(|at| at.line().checked_sub(1));
         if let Some(line) = index.and_then(|index| text.lines().nth(index as usize)) {
-            let line: String = line.trim_ascii().chars().take(100).collect();
+            let line = format!("{:.100}", line.trim_ascii());
             reason += &format!(", in `{line}`{}", remark(&line));
         }
         // YAML reads such a line as text, and so blames an earlier one.
         let is_misaligned = |line: &str| {
-            line.trim_start_matches(' ')
-                .starts_with(|first| invisible(first).is_some())
+            let text = line.trim_start_matches(' ');
+            text.starts_with(|first| invisible(first).is_some())
         };
-        if let Some((index, line)) = text
-            .lines()
-            .enumerate()
-            .find(|(_, line)| is_misaligned(line))
-        {
-            reason += &format!(
-                "; line {} is not indented with plain spaces{}",
-                index + 1,
-                remark(line)
-            );
+        if let Some((line, number)) = text.lines().zip(1..).find(|(line, _)| is_misaligned(line)) {
+            let remark = remark(line);
+            reason += &format!("; line {number} is not indented with plain spaces{remark}");
         }
-        if let serde_saphyr::Error::InvalidScalar {
-            ty: "u32" | "u64", ..
-        } = error
+        if let serde_saphyr::Error::InvalidScalar { ty, .. } = error
+            && matches!(*ty, "u32" | "u64")
         {
             reason += ": write a whole number without quotes or a unit";
         }

@@ -16,7 +16,7 @@ use crate::output;
 use keys::{KeyElementType, RecordId, RecordKeys};
 use kvorum_input_formats::array::ArrayReader;
 pub use kvorum_input_formats::lines::BadLine;
-use kvorum_input_formats::lines::{LineReader, ReadError, ReadResult, bad_line};
+use kvorum_input_formats::lines::{Line, LineReader, ReadError, ReadResult, bad_line};
 use kvorum_input_formats::{json, text};
 use kvorum_protocol::convert::checked_expiry;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -193,18 +193,16 @@ impl RecordReader {
         };
         let layout = match format {
             FileFormat::Lines => RecordLayout::Lines,
-            FileFormat::Ndjson if input.skip_whitespace().map_err(read_error)? == Some(b'[') => {
-                RecordLayout::Array(ArrayReader::default())
-            }
-            FileFormat::Ndjson => RecordLayout::Objects,
+            FileFormat::Ndjson => match ArrayReader::detect(&mut input).map_err(read_error)? {
+                Some(elements) => RecordLayout::Array(elements),
+                None => RecordLayout::Objects,
+            },
             FileFormat::Csv => match Table::open(&mut input, args, &mut notes) {
                 Ok(table) => RecordLayout::Csv(Box::new(table)),
                 Err(ReadError::File(error)) => return Err(read_error(error)),
                 Err(ReadError::Line(BadLine { line, reason })) => {
-                    return Err(Error::invalid(format!(
-                        "line {line} of {}: {reason}",
-                        args.name()
-                    )));
+                    let message = format!("line {line} of {}: {reason}", args.name());
+                    return Err(Error::invalid(message));
                 }
             },
         };
@@ -223,88 +221,75 @@ impl RecordReader {
     }
 
     fn read(&mut self) -> ReadResult<Option<InputRecord>> {
-        match &mut self.layout {
+        let next = match &mut self.layout {
+            RecordLayout::Lines | RecordLayout::Objects => self.next_nonblank_line()?,
+            RecordLayout::Array(elements) => elements.next(&mut self.input)?,
             RecordLayout::Csv(table) => {
                 let Some(row) = table.next(&mut self.input, &mut self.notes)? else {
                     return Ok(None);
                 };
                 let record = self.record(row.line, RecordId::Text(row.key.as_bytes()), row.json);
-                record
-                    .map(Some)
-                    .map_err(|reason| bad_line(row.line, reason))
+                return Ok(Some(record.map_err(|reason| bad_line(row.line, reason))?));
             }
-            RecordLayout::Array(elements) => {
-                let Some((line, text)) = elements.next(&mut self.input)? else {
-                    return Ok(None);
-                };
-                let record = json::check_object(&text).and_then(|object| {
-                    self.object_record(line, object, json::compact(object).into())
-                });
-                if record.is_err() {
-                    check_export_complete(&text)?;
-                }
-                record.map(Some).map_err(|reason| bad_line(line, reason))
-            }
-            RecordLayout::Lines | RecordLayout::Objects => self.read_line(),
+        };
+        let Some(line) = next else {
+            return Ok(None);
+        };
+        let record = match self.layout {
+            RecordLayout::Lines => self.line_record(&line),
+            _ => self.object_record(&line),
+        };
+        if record.is_err() {
+            check_export_complete(line.text())?;
         }
+        Ok(Some(
+            record.map_err(|reason| bad_line(line.number, reason))?,
+        ))
     }
 
-    fn read_line(&mut self) -> ReadResult<Option<InputRecord>> {
-        loop {
-            let Some(next) = self.input.next_line()? else {
-                return Ok(None);
-            };
-            let line = next.number;
-            let text = Bytes::copy_from_slice(next.text());
-
-            if text.trim_ascii().is_empty() {
-                continue;
+    fn next_nonblank_line(&mut self) -> ReadResult<Option<Line>> {
+        while let Some(line) = self.input.next_line()? {
+            if !line.text().trim_ascii().is_empty() {
+                return Ok(Some(line));
             }
-
-            let record = if matches!(self.layout, RecordLayout::Lines) {
-                match str::from_utf8(&text) {
-                    Err(_) => self
-                        .notes
-                        .add(line, "the line is not UTF-8, and is read as bytes"),
-                    Ok(text) if text.trim() != text => self
-                        .notes
-                        .add(line, "the spaces around the line are part of the key"),
-                    Ok(text) if text.chars().any(|next| text::invisible(next).is_some()) => self
-                        .notes
-                        .add(line, "the key has a control character or an invisible one"),
-                    Ok(_) => {}
-                }
-                self.record(line, RecordId::Text(&text), text.clone())
-            } else {
-                json::check_object(&text)
-                    .and_then(|object| self.object_record(line, object, text.clone()))
-            };
-            if record.is_err() {
-                check_export_complete(&text)?;
-            }
-            return record.map(Some).map_err(|reason| bad_line(line, reason));
         }
+        Ok(None)
     }
 
-    /// Converts a valid JSON object to a record. With `--key`, a field of the object is the key, and `value`
-    /// is the value. Without `--key`, the object is a row in the format of `export`, which contains both.
-    fn object_record(&self, line: u64, object: &str, value: Bytes) -> Result<InputRecord, String> {
-        match &self.args.key {
-            Some(field) => match json::key(object, field)? {
-                json::KeyField::String(text) => {
-                    self.record(line, RecordId::Text(text.as_bytes()), value)
-                }
-                json::KeyField::Number(text) => {
-                    self.record(line, RecordId::Number(text.as_bytes()), value)
-                }
-            },
-            None => {
-                let row = json::exported_row(object)?;
-                let expiry = checked_expiry(row.expiry).map_err(|error| error.message)?;
-                let record = self.record(line, RecordId::Exported(&row.key), row.value)?;
-                Ok(InputRecord { expiry, ..record })
+    fn line_record(&mut self, line: &Line) -> Result<InputRecord, String> {
+        let mut note = |note| self.notes.add(line.number, note);
+        match str::from_utf8(line.text()) {
+            Err(_) => note("the line is not UTF-8, and is read as bytes"),
+            Ok(key) if key.trim() != key => note("the spaces around the line are part of the key"),
+            Ok(key) if key.contains(|next| text::invisible(next).is_some()) => {
+                note("the key has a control character or an invisible one");
             }
+            Ok(_) => {}
         }
+        let value = line.text().to_vec();
+        self.record(line.number, RecordId::Text(line.text()), value)
+    }
+
+    /// Converts a JSON object to a record. With `--key`, a field of the object is the key, and the object is the
+    /// value. Without `--key`, the object is a row in the format of `export`, which contains both.
+    fn object_record(&self, line: &Line) -> Result<InputRecord, String> {
+        let object = json::check_object(line.text())?;
+        let Some(field) = &self.args.key else {
+            let row = json::exported_row(object)?;
+            let expiry = checked_expiry(row.expiry).map_err(|error| error.message)?;
+            let record = self.record(line.number, RecordId::Exported(&row.key), row.value)?;
+            return Ok(InputRecord { expiry, ..record });
+        };
+        let key = json::key(object, field)?;
+        let id = match &key {
+            json::KeyField::String(text) => RecordId::Text(text.as_bytes()),
+            json::KeyField::Number(text) => RecordId::Number(text.as_bytes()),
+        };
+        let value = match self.layout {
+            RecordLayout::Array(_) => json::compact(object),
+            _ => object.to_owned(),
+        };
+        self.record(line.number, id, value)
     }
 
     fn record(
@@ -315,18 +300,8 @@ impl RecordReader {
     ) -> Result<InputRecord, String> {
         let value = value.into();
         let key = self.keys.key(id)?;
-        if key.len() > MAX_KEY_BYTES {
-            return Err(format!(
-                "the key has {} bytes, more than the limit of {MAX_KEY_BYTES}",
-                key.len()
-            ));
-        }
-        if value.len() > MAX_VALUE_BYTES {
-            return Err(format!(
-                "the value has {} bytes, more than the limit of {MAX_VALUE_BYTES}",
-                value.len()
-            ));
-        }
+        check_size("key", key.len(), MAX_KEY_BYTES)?;
+        check_size("value", value.len(), MAX_VALUE_BYTES)?;
         Ok(InputRecord {
             line,
             key: key.into(),
@@ -346,6 +321,15 @@ impl Iterator for RecordReader {
             Err(ReadError::File(error)) => Err(file_error(&self.args.file, "read", &error)),
         })
     }
+}
+
+fn check_size(part: &str, size_bytes: usize, max_bytes: usize) -> Result<(), String> {
+    if size_bytes > max_bytes {
+        return Err(format!(
+            "the {part} has {size_bytes} bytes, more than the limit of {max_bytes}"
+        ));
+    }
+    Ok(())
 }
 
 /// Fails for the last line of a failed export. That is a fault of the whole file, which can't be skipped like an invalid line.

@@ -269,6 +269,7 @@ fn errors_in_json_name_their_cause_and_line() {
             &["line 2", "control character"],
         ),
         ("[{\"id\":1}\n{\"id\":2}]", &["line 2", "comma is missing"]),
+        ("[{\"id\":1}x]", &["line 1", "comma is missing"]),
     ] {
         assert_error("a.json --key id", text, parts);
     }

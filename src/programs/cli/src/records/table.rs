@@ -15,6 +15,9 @@ use kvorum_input_formats::header::{self, Header};
 use kvorum_input_formats::lines::{LineReader, ReadResult, bad_line};
 use kvorum_input_formats::text::{NOT_UTF_8, remark};
 
+/// The keys that suggest a row of totals.
+const TOTALS: [&str; 4] = ["total", "totals", "sum", "grand total"];
+
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct CsvArgs {
     /// The column separator of a CSV file: one character, or `tab`. [default: the comma, semicolon, tab or | that
@@ -217,7 +220,7 @@ impl Table {
             }
             let json =
                 columns::to_json(field, self.types[column], self.numbers).map_err(|reason| {
-                    let shown: String = field.chars().take(100).collect();
+                    let shown = format!("{field:.100}");
                     format!("{shown:?} in column {name:?} {reason}")
                 })?;
             if members.insert(name.as_str(), json).is_some() {
@@ -236,14 +239,9 @@ impl Table {
                 self.header.names[self.key_column]
             ));
         }
-        if ["total", "totals", "sum", "grand total"]
-            .iter()
-            .any(|word| key.eq_ignore_ascii_case(word))
-        {
-            notes.add(
-                row.line,
-                "this looks like a row of totals, but is read as a record",
-            );
+        if TOTALS.iter().any(|word| key.eq_ignore_ascii_case(word)) {
+            let note = "this looks like a row of totals, but is read as a record";
+            notes.add(row.line, note);
         }
         let members = members
             .into_iter()
@@ -261,18 +259,18 @@ impl Table {
         let names = &self.header.names;
         let all_empty = |texts: &[String]| texts.iter().all(String::is_empty);
         let is_padded = fields.get(names.len()..).is_some_and(all_empty);
-        let (fits, expected) = match self.first_width {
-            Some(width) if width > names.len() && (is_padded || fields.len() < width) => (
-                is_padded && fields.len() == width,
-                format!("the first row has {width}"),
-            ),
-            first_width => (
-                names.get(fields.len()..).is_some_and(all_empty)
-                    || (is_padded && first_width.is_none()),
-                format!("the header has {}", names.len()),
-            ),
+        // If the first row has empty fields after the last column, all rows need the same number of them.
+        let padded_width = self.first_width.filter(|width| *width > names.len());
+        let fits = match padded_width {
+            Some(width) => is_padded && fields.len() == width,
+            None if is_padded && self.first_width.is_none() => true,
+            None => names.get(fields.len()..).is_some_and(all_empty),
         };
         if !fits {
+            let expected = match padded_width.filter(|width| is_padded || fields.len() < *width) {
+                Some(width) => format!("the first row has {width}"),
+                None => format!("the header has {}", names.len()),
+            };
             let remark = remark(fields.first().map_or("", String::as_str));
             return Err(format!(
                 "the row has {} fields, but {expected}{remark}",
