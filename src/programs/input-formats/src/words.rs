@@ -179,6 +179,7 @@ mod tests {
             (r#""Ada","#, r#"'"Ada",'"#),
             (r#"{"a": "b",}"#, r#"'{"a": "b",}'"#),
             (r#"{"a":1}x"#, r#"'{"a":1}x'"#),
+            ("“two words”", "'“two words”'"),
             (r"C:\temp", r"'C:\temp'"),
             (r"^a\.b$", r"'^a\.b$'"),
             (r"a\", r"'a\'"),

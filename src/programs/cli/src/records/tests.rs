@@ -61,6 +61,20 @@ fn lines_lose_only_their_line_breaks() {
 }
 
 #[test]
+fn a_line_with_an_invisible_character_is_stored_with_a_note() {
+    let note = "the key has a control character or an invisible one";
+    for key in ["a\u{200b}b", "a\u{a0}b", "a\u{1b}b"] {
+        let file = Box::new(io::Cursor::new(format!("a b\n{key}\n")));
+        let mut reader =
+            RecordReader::new(file, &args(FileFormat::Lines, None), false).expect("opened");
+        assert_eq!(reader.next(), Some(Ok(record(1, "p/a b", "a b"))));
+        assert!(reader.notes.printed.is_empty());
+        assert_eq!(reader.next(), Some(Ok(record(2, &format!("p/{key}"), key))));
+        assert_eq!(reader.notes.printed, [note]);
+    }
+}
+
+#[test]
 fn ndjson_uses_the_field_as_key_and_the_line_as_value() {
     let text = "{\"id\": 7,  \"at\":{\"c\":\"x\"}}\r\n\n{nonsense\n{\"no\":1}\n{\"id\":\"\"}\n";
     for text in [text.to_owned(), format!("\u{feff}{text}")] {

@@ -668,6 +668,22 @@ mod tests {
     }
 
     #[test]
+    fn the_error_for_a_backslash_in_the_file_advises_single_quotes() {
+        let file = tempfile::NamedTempFile::new().expect("created");
+        let read = |line: &str| {
+            std::fs::write(&file, format!("zone = \"z\"\n{line}\n")).expect("written");
+            read_file(file.path()).map_err(|error| error.message)
+        };
+        let message = read(r#"data = "C:\store""#).expect_err("an unknown escape");
+        assert!(message.contains("line 2"), "{message}");
+        assert!(message.contains("needs single quotes"), "{message}");
+        read(r"data = 'C:\store'").expect("the advice works");
+
+        let message = read("data = store").expect_err("no quotes");
+        assert!(!message.contains("backslash"), "{message}");
+    }
+
+    #[test]
     fn the_memory_limit_is_passed_to_the_node() {
         let limit_mib = |memory_mib| {
             let settings = ServeSettings::new(
