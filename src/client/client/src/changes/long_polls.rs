@@ -2,9 +2,10 @@
 //!
 //! A long poll that ends without changes is started again. With many shards, each one waits longer, so that the rate of
 //! requests of an idle subscription hardly depends on the number of shards. The ranges in one shard share a long poll, but each of them
-//! costs the replica some work, so they count as several shards.
+//! costs the replica some work, so they count as several shards. They also wait longer in a process with very many subscriptions.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -24,9 +25,16 @@ use kvorum_types::{KeyRange, Result, Timestamp};
 const WAIT_PER_SHARD: Duration = Duration::from_millis(20);
 const MIN_WAIT: Duration = Duration::from_millis(500);
 const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The lower limit grows with the subscriptions of the process, but only this far: a subscriber needs as long to notice
+/// that its replica is cut off.
+const WAIT_PER_SUBSCRIPTION: Duration = Duration::from_millis(2);
+const MAX_SHARED_WAIT: Duration = Duration::from_millis(1500);
 /// Finding the ranges without a long poll takes a pass over all shards. So the restart waits one millisecond for each such
 /// number of shards, and then includes all long polls that have ended meanwhile.
 const SHARDS_PER_RESTART_MS: u32 = 50;
+
+/// The number of [`LongPolls`] in this process.
+static SUBSCRIPTIONS: AtomicU32 = AtomicU32::new(0);
 
 /// A page of changes, and the timestamp up to which changes are available. If the subscribed keys are in several shards,
 /// the page contains no changes: the next round reads them from all shards.
@@ -43,8 +51,15 @@ pub(super) struct LongPolls {
     advanced_at: Instant,
 }
 
+impl Drop for LongPolls {
+    fn drop(&mut self) {
+        SUBSCRIPTIONS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl LongPolls {
     pub fn new() -> Self {
+        SUBSCRIPTIONS.fetch_add(1, Ordering::Relaxed);
         Self {
             in_progress: FuturesUnordered::new(),
             waiting_ranges: HashSet::new(),
@@ -65,7 +80,7 @@ impl LongPolls {
 
     /// Returns how long a long poll lasts if there are no changes.
     fn wait(&self) -> Duration {
-        (WAIT_PER_SHARD * self.shards).clamp(MIN_WAIT, MAX_WAIT)
+        wait_for(self.shards, SUBSCRIPTIONS.load(Ordering::Relaxed))
     }
 
     /// Returns when to call [`start`](Self::start) again, or `None` if no long poll has ended since the last call.
@@ -106,6 +121,11 @@ impl LongPolls {
     }
 }
 
+fn wait_for(shards: u32, subscriptions: u32) -> Duration {
+    let min_wait = (WAIT_PER_SUBSCRIPTION * subscriptions).clamp(MIN_WAIT, MAX_SHARED_WAIT);
+    (WAIT_PER_SHARD * shards).clamp(min_wait, MAX_WAIT)
+}
+
 async fn poll(
     client: Client,
     span: KeyRange,
@@ -130,4 +150,16 @@ async fn poll(
         sleep(Backoff::URGENT.steady_delay()).await;
     }
     (span, waited)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_idle_subscriptions_poll_less_often() {
+        let polls_per_s = |count| u128::from(count) * 1000 / wait_for(1, count).as_millis();
+        assert_eq!([1, 250, 750, 1000].map(polls_per_s), [2, 500, 500, 666]);
+        assert_eq!(wait_for(1000, 1000), MAX_WAIT);
+    }
 }

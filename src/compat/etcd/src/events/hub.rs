@@ -53,6 +53,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER: Duration = Duration::from_secs(5);
 /// How often a feed checks whether it is still needed, and whether its shards were split or merged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many revisions that nobody watches, a feed pauses between its reads, so that each one returns several.
+const UNWATCHED_REVISIONS: usize = 16;
+const UNWATCHED_PAUSE: Duration = Duration::from_millis(2);
 /// The maximum number of feeds with several shards. Further watchers of several shards use the feed of all keys.
 const MAX_WIDE_FEEDS: usize = 32;
 
@@ -87,6 +90,15 @@ impl CaughtUp {
 
     fn is_full(&self, max_revisions: usize) -> bool {
         self.size_bytes >= BATCH_BYTES || self.revisions.len() >= max_revisions
+    }
+}
+
+/// Pauses a feed whose recent revisions nobody has watched, unless a stream waits for its progress.
+async fn pause_if_unwatched(feed: &ShardFeed) {
+    let is_unwatched = feed.cache().unwatched_revisions >= UNWATCHED_REVISIONS;
+    let is_awaited = *feed.target.borrow() > feed.cache().position;
+    if is_unwatched && !is_awaited {
+        sleep(UNWATCHED_PAUSE).await;
     }
 }
 
@@ -222,6 +234,7 @@ impl WatchHub {
                     ChangeEvent::Changes(changes) => self.publish(feed, self.convert(changes).await?),
                     ChangeEvent::Progress(ts) => {
                         self.update(feed, |cache| cache.position = cache.position.max(ts.0.cast_signed()));
+                        pause_if_unwatched(feed).await;
                     }
                     ChangeEvent::Row(_) => {}
                 },
@@ -391,4 +404,48 @@ impl WatchHub {
 
 fn no_progress() -> Error {
     Error::unavailable("the changelog of a shard is unavailable")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::pb::{Event, KeyValue};
+
+    #[tokio::test]
+    async fn a_feed_pauses_only_while_nobody_needs_its_revisions() {
+        let shards = FeedShards {
+            keys: KeyRange::all(),
+            count: 1,
+        };
+        let feed = ShardFeed::new(0, shards, 0);
+        let stream = feed.cache().join(Arc::default());
+        let mut watched = RangeSet::default();
+        watched.insert(KeyRange::prefix("watched"));
+        assert!(feed.cache().attach(stream, &watched, 0));
+
+        let pauses = || pause_if_unwatched(&feed).now_or_never().is_none();
+        let pauses_after_put = |key: &'static str| {
+            let event = Event {
+                kv: Some(KeyValue {
+                    key: key.into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let revision = feed.cache().position + 1;
+            feed.cache()
+                .publish(RevisionEvents::new(revision, vec![event]));
+            pauses()
+        };
+        assert!((1..UNWATCHED_REVISIONS).all(|_| !pauses_after_put("other")));
+        assert!(pauses_after_put("other"));
+
+        let next_revision = feed.cache().position + 1;
+        feed.request_progress(stream, next_revision);
+        assert!(!pauses());
+        assert!(pauses_after_put("other"));
+        assert!(!pauses_after_put("watched"));
+    }
 }

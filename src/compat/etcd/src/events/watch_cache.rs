@@ -94,6 +94,8 @@ pub enum WatchCacheRead {
 
 #[derive(Default)]
 pub struct WatchCache {
+    /// The number of revisions since the last one that a stream may have needed.
+    pub unwatched_revisions: usize,
     /// All revisions with events after `start`, up to and including `position`.
     revisions: VecDeque<Arc<RevisionEvents>>,
     pub size_bytes: usize,
@@ -268,6 +270,12 @@ impl WatchCache {
                     affected.push(*stream);
                 }
             }
+        }
+
+        if affected.is_empty() {
+            self.unwatched_revisions += 1;
+        } else {
+            self.unwatched_revisions = 0;
         }
 
         affected.sort_unstable();
