@@ -193,8 +193,9 @@ pub fn compact(json: &str) -> String {
 fn child<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     let Ok(fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(json) else {
         let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-        let index = (0..elements.len()).find(|index| index.to_string() == name)?;
-        return Some(elements[index].get());
+        let is_canonical = |index: &usize| index.to_string() == name;
+        let index = name.parse().ok().filter(is_canonical)?;
+        return Some(elements.get(index)?.get());
     };
     let is_similar = |other: &&String| other.eq_ignore_ascii_case(name);
     let only_match = fields.keys().filter(is_similar).exactly_one();
