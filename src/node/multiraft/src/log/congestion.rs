@@ -5,7 +5,7 @@
 //! delay. As in [LEDBAT], a higher rate of large writes thus slows them down, and the queue stays short for small writes.
 //!
 //! ```text
-//! a write to the log takes   up to 10 ms   20 ms   50 ms    135 ms or more
+//! a write to the log takes   up to 15 ms   25 ms   55 ms    140 ms or more
 //! the pause                  none          80 ms   320 ms   1 s
 //! ```
 //!
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A write that takes longer than this counts as delayed.
-const TARGET_DURATION: Duration = Duration::from_millis(10);
+const TARGET_DURATION: Duration = Duration::from_millis(15);
 /// The ratio of a pause to its delay. A higher one costs the throughput of large writes, and a lower one delays small writes.
 const PAUSE_FACTOR: u32 = 8;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ mod tests {
             Some((end - ended).as_millis())
         };
         assert_eq!(
-            [1, 10, 20, 50, 60_000].map(pause_ms),
+            [1, 15, 25, 55, 60_000].map(pause_ms),
             [None, None, Some(80), Some(320), Some(1000)]
         );
     }
