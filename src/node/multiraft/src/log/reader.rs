@@ -65,6 +65,9 @@ pub struct Log {
     pub(crate) cache_budget: OnceLock<LogCacheBudget>,
     /// If set, limits the large entries that all replicas on the node apply at a time.
     pub(crate) large_applies: OnceLock<ByteSemaphore>,
+    /// The error with which an append stream has failed to read payloads. It is passed to openraft's next read, because
+    /// openraft would retry an error of the network forever.
+    pub(super) failed_load: OnceLock<Error>,
     /// If set, entries are saved before they are discarded.
     pub(crate) discard_context: OnceLock<DiscardContext>,
 }
@@ -121,6 +124,7 @@ impl Log {
             state: Mutex::new(state),
             cache_budget: OnceLock::new(),
             large_applies: OnceLock::new(),
+            failed_load: OnceLock::new(),
             discard_context: OnceLock::new(),
         });
 
@@ -362,13 +366,14 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.0.state.lock().vote)
     }
 
+    /// Returns large entries without their payloads (see `placeholders`), because openraft uses this only for replication.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
         self.0
-            .read(start, end, READ_BYTES)
+            .read_for_follower(start, end)
             .map_err(io::Error::other)
     }
 
@@ -386,7 +391,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
             Some((first, last)) => start.max(first)..end.min(last + 1),
             None => 0..0,
         };
-        let placeholders = retained.map(|index| log.placeholder(index).map_err(io::Error::other));
-        futures::stream::iter(placeholders)
+        let placeholders =
+            retained.map(|index| log.placeholder(index)?.ok_or_else(|| log.hole(index)));
+        futures::stream::iter(placeholders.map(|entry| entry.map_err(io::Error::other)))
     }
 }

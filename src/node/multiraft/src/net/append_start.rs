@@ -17,13 +17,11 @@ use std::time::Duration;
 use openraft::errors::RPCError;
 use openraft::raft::AppendError;
 
-use super::append_stream::{
-    AppendRequest, AppendResult, decode_result, encode, entries_bytes, unreachable,
-};
+use super::append_stream::{AppendRequest, AppendResult, decode_result, encode, unreachable};
 use crate::disk_budget::SMALL_APPEND_BYTES;
+use crate::log::reader::Log;
 use crate::transport::PeerConnection;
 use crate::{LogId, TypeConfig, Vote};
-use kvorum_raft_log::entry::counted_bytes;
 use kvorum_types::ShardId;
 
 /// A smaller request is not worth further round trips.
@@ -33,6 +31,7 @@ const MIN_PROBED_BYTES: u64 = 8 * 1024;
 pub(super) struct LogProber<'a> {
     pub connection: &'a Arc<PeerConnection>,
     pub group: ShardId,
+    pub log: &'a Log,
     /// The timeout for a probe that makes no progress.
     pub stall: Duration,
 }
@@ -46,7 +45,7 @@ impl LogProber<'_> {
         &self,
         request: &mut AppendRequest,
     ) -> Result<Option<AppendError<TypeConfig>>, RPCError<TypeConfig>> {
-        if entries_bytes(request) < MIN_PROBED_BYTES {
+        if self.log.loaded_bytes(&request.entries) < MIN_PROBED_BYTES {
             return Ok(None);
         }
         if let Err(rejection) = self.probe(request.vote, request.prev_log_id).await? {
@@ -96,8 +95,8 @@ impl LogProber<'_> {
 }
 
 /// Splits requests into pieces of about a quarter of what the stream has sent before.
-#[derive(Default)]
 pub(super) struct SlowStart {
+    log: Arc<Log>,
     /// The size of the entries in all earlier pieces.
     sent_bytes: u64,
 }
@@ -109,6 +108,10 @@ struct PieceSize {
 }
 
 impl SlowStart {
+    pub fn new(log: Arc<Log>) -> Self {
+        Self { log, sent_bytes: 0 }
+    }
+
     pub fn split(
         &mut self,
         mut request: AppendRequest,
@@ -142,7 +145,7 @@ impl SlowStart {
                 break;
             }
             piece.entry_count += 1;
-            piece.size_bytes += counted_bytes(entry);
+            piece.size_bytes += self.log.loaded_bytes(std::slice::from_ref(entry));
         }
         piece
     }

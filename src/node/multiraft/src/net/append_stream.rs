@@ -13,7 +13,10 @@
 //!
 //! [`AppendWindow`] decides the first two cases. In the third, the follower is called [*spare*](super::active_followers),
 //! and [`LogPositions`] decides when its batch is due.
+//!
+//! A waiting request that is large has only placeholders. Its payloads are read when it is sent.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +30,7 @@ use super::append_window::AppendWindow;
 use super::send_times::LogPositions;
 use crate::TypeConfig;
 use crate::log::LARGE_ENTRIES_BYTES;
+use crate::log::reader::Log;
 use crate::transport::{self, AppendCall, CallError};
 use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_raft_log::entry::counted_bytes;
@@ -58,6 +62,7 @@ pub(crate) fn stream_appends<S>(
     follower: NodeId,
     mut call: AppendCall,
     mut input: S,
+    log: Arc<Log>,
     positions: LogPositions,
     large_appends: ByteSemaphore,
     stall: Duration,
@@ -133,12 +138,17 @@ where
                     return;
                 }
             };
-            let Some(request) = to_send else { continue };
+            let Some(mut request) = to_send else { continue };
 
             // A large request comes back as the event `PermitAcquired`.
-            if permit.is_none() && entries_bytes(&request) >= LARGE_ENTRIES_BYTES {
-                permit_wait.set(acquire_permit(request, &large_appends).fuse());
+            let size_bytes = log.loaded_bytes(&request.entries);
+            if permit.is_none() && size_bytes >= LARGE_ENTRIES_BYTES {
+                permit_wait.set(acquire_permit(request, size_bytes, &large_appends).fuse());
                 continue;
+            }
+            if let Err(error) = log.load_payloads(&mut request.entries) {
+                yield Err(unreachable(error));
+                return;
             }
 
             // The timer measures the time for which the oldest request has had no response.
@@ -170,7 +180,7 @@ pub(super) async fn send_before<T>(
     }
 }
 
-pub(super) fn entries_bytes(request: &AppendRequest) -> u64 {
+fn entries_bytes(request: &AppendRequest) -> u64 {
     request.entries.iter().map(counted_bytes).sum()
 }
 
@@ -185,9 +195,10 @@ pub(super) fn encode(request: &AppendRequest) -> Bytes {
 /// Waits until a large request may be sent.
 async fn acquire_permit(
     request: AppendRequest,
+    size_bytes: u64,
     semaphore: &ByteSemaphore,
 ) -> (AppendRequest, BytePermit) {
-    let permit = semaphore.acquire(entries_bytes(&request)).await;
+    let permit = semaphore.acquire(size_bytes).await;
     (request, permit)
 }
 

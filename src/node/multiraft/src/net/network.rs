@@ -183,10 +183,11 @@ impl PeerNetwork {
             let Some(mut first) = input.next().await else { return };
             let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
             let stall = option.soft_ttl() * STALL_FACTOR;
+            let log = Arc::clone(&self.local.log);
 
             // Remove the entries that the follower has from the first request. If it would reject the request, give this
             // rejection to openraft as the only response.
-            let prober = LogProber { connection: &connection, group: self.local.group, stall };
+            let prober = LogProber { connection: &connection, group: self.local.group, log: &log, stall };
             if let Some(rejection) = Box::pin(prober.trim(&mut first)).await? {
                 let answer = Ok(Err(rejection));
                 self.delay_repeated_conflict(&answer, stall).await;
@@ -198,13 +199,13 @@ impl PeerNetwork {
             // Open the stream, and begin it with small requests.
             let timeout = tokio::time::sleep(option.soft_ttl());
             let call = send_before(timeout, connection.open_append(self.local.group.0)).await?;
-            let mut slow_start = SlowStart::default();
+            let mut slow_start = SlowStart::new(Arc::clone(&log));
             let requests = futures::stream::iter([first]).chain(input);
             let pieces = requests.flat_map(move |request| futures::stream::iter(slow_start.split(request)));
 
             let positions = self.local.positions.clone();
             let large_appends = self.link.large_appends.clone();
-            let answers = stream_appends(self.target, call, pieces, positions, large_appends, stall);
+            let answers = stream_appends(self.target, call, pieces, log, positions, large_appends, stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 self.delay_repeated_conflict(&answer, stall).await;

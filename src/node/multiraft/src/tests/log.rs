@@ -19,17 +19,17 @@ use kvorum_raft_log::entry::counted_bytes;
 use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::{ErrorKind, NodeId, ShardId};
 
-fn entries(indexes: std::ops::Range<u64>, value_bytes: usize) -> Vec<LogEntry> {
+pub(super) fn entries(indexes: std::ops::Range<u64>, value_bytes: usize) -> Vec<LogEntry> {
     indexes
         .map(|index| put_entry(1, index, "k", &"v".repeat(value_bytes)))
         .collect()
 }
 
-fn counted(entries: &[LogEntry]) -> u64 {
+pub(super) fn counted(entries: &[LogEntry]) -> u64 {
     entries.iter().map(counted_bytes).sum()
 }
 
-async fn append(
+pub(super) async fn append(
     store: &mut LogStore,
     entries: Vec<LogEntry>,
 ) -> std::result::Result<(), std::io::Error> {
@@ -170,7 +170,9 @@ async fn reads_for_replication_are_bounded_but_streams_are_not() {
         let all = entries(0..30, 300_000);
         append(&mut store, all.clone()).await.expect("is flushed");
         let mut reader = store.get_log_reader().await;
-        let some = reader.limited_get_log_entries(3, 30).await.expect("reads");
+        let mut some = reader.limited_get_log_entries(3, 30).await.expect("reads");
+        assert_eq!(store.log().loaded_bytes(&some), counted(&all[3..10]));
+        store.log().load_payloads(&mut some).expect("reads");
         assert_eq!(
             some,
             all[3..10],
@@ -280,6 +282,28 @@ async fn gaps_are_detected() {
         .await
         .expect_err("has a gap");
     assert!(error.to_string().contains("entry 3 is missing"), "{error}");
+}
+
+#[tokio::test]
+async fn openraft_learns_that_the_payloads_for_a_follower_are_unreadable() {
+    let mut store = Disk::new().open(1, 0);
+    append(&mut store, entries(0..3, 600_000))
+        .await
+        .expect("is flushed");
+    let mut reader = store.get_log_reader().await;
+    let mut placeholders = reader.limited_get_log_entries(0, 3).await.expect("reads");
+
+    // Remove an entry from the disk, but not from the store's memory.
+    let purge = LogChange::Purge {
+        group: ShardId(1),
+        upto: log_id(1, 0),
+    };
+    store.writer.segments.write(&[purge], true).expect("writes");
+    let loaded = store.log().load_payloads(&mut placeholders);
+    assert_eq!(loaded.expect_err("has a gap").kind, ErrorKind::Corrupt);
+    let next_read = reader.limited_get_log_entries(1, 3).await;
+    let error = next_read.expect_err("the error is passed on");
+    assert!(error.to_string().contains("entry 0 is missing"), "{error}");
 }
 
 #[tokio::test]

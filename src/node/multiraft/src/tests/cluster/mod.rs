@@ -5,6 +5,7 @@ mod confirmation;
 mod discarded;
 mod groups;
 mod hibernation;
+mod large_appends;
 mod membership;
 mod merge;
 mod network;

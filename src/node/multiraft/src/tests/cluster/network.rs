@@ -180,7 +180,21 @@ async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
     cluster.stop().await;
 }
 
+/// Returns an empty log without a cache.
+pub(super) fn empty_log() -> LogStore {
+    let engine = Arc::new(MemoryEngine::new());
+    LogStore::open(engine, crate::tests::new_writer(), SHARD, 0).expect("opens")
+}
+
 async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
+    sender_of(&empty_log(), multiraft, target).await
+}
+
+pub(super) async fn sender_of(
+    store: &LogStore,
+    multiraft: &MultiRaft,
+    target: NodeId,
+) -> PeerNetwork {
     let env = &multiraft.env;
     let transport = Arc::clone(&env.transport);
     let snapshot_sender = Arc::clone(&env.snapshot_sender);
@@ -194,8 +208,6 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
         last_index,
         followers,
     };
-    let engine = Arc::new(MemoryEngine::new());
-    let store = LogStore::open(engine, crate::tests::new_writer(), SHARD, 0).expect("opens");
     let mut factory = NetworkFactory {
         transport,
         snapshot_sender,
