@@ -1,4 +1,4 @@
-//! Accepts connections up to a limit. Excess connections are closed immediately.
+//! Accepts connections up to a limit, of which each address has a share. Excess connections are closed immediately.
 //!
 //! ```text
 //! accept -> ConnectionLimiter gives a slot -> IncomingConnection -> the HTTP server
@@ -11,7 +11,7 @@
 //! that silent clients can't keep slots. With HTTP/1 and duplex connections, any 24 bytes count.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -20,9 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::connection_counts::{ConnectionCounts, CountedConnection};
 use crate::connection_info::ConnectionInfo;
 use crate::http2::{Http2Filter, PREFACE};
 use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
@@ -61,15 +61,22 @@ pub async fn accept(
             }
         };
 
-        if let Some(slot) = limiter.take() {
+        if let Some(slot) = limiter.take(addr.ip()) {
             let stream = open_stream(socket, addr, tls, version);
             return IncomingConnection::new(stream, slot, PREFACE_TIMEOUT);
         }
 
         // Close the connection, so that the client can immediately try another node.
         drop(socket);
+        let problem = match limiter.counts.free() {
+            0 => "the limit of connections is reached".to_owned(),
+            _ => format!(
+                "{} has used up its share of the limit of connections",
+                addr.ip()
+            ),
+        };
         limiter.warn_of_rejection(&format!(
-            "the limit of connections is reached ({}; for gRPC, it depends on `ulimit -n` and --memory-mib)",
+            "{problem} ({}; for gRPC, it depends on `ulimit -n` and --memory-mib)",
             limiter.count
         ));
     }
@@ -78,8 +85,8 @@ pub async fn accept(
 /// Limits the connections of one or several ports.
 #[derive(Clone)]
 pub struct ConnectionLimiter {
-    permits: Arc<Semaphore>,
-    /// The total number of permits, for the log.
+    counts: ConnectionCounts,
+    /// The limit, for the log.
     count: usize,
     /// `None` for the HTTP ports, which open before the node. Their few connections count towards no other limit.
     memory: Option<Arc<MemoryLimit>>,
@@ -89,17 +96,17 @@ pub struct ConnectionLimiter {
 impl ConnectionLimiter {
     pub fn new(count: usize, memory: Option<Arc<MemoryLimit>>) -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(count)),
+            counts: ConnectionCounts::new(count),
             count,
             memory,
             warnings: Arc::default(),
         }
     }
 
-    /// Takes a slot, or returns `None` if all are in use. A lack of memory never refuses a connection.
-    fn take(&self) -> Option<ConnectionSlot> {
+    /// Takes a slot, or returns `None` if none is left for this address. A lack of memory never refuses a connection.
+    fn take(&self, from: IpAddr) -> Option<ConnectionSlot> {
         let mut slot = ConnectionSlot {
-            _permit: self.permits.clone().try_acquire_owned().ok()?,
+            _counted: self.counts.add(from)?,
             _buffers: None,
             account: None,
             warnings: self.warnings.clone(),
@@ -125,7 +132,7 @@ impl ConnectionLimiter {
 
 /// Counts a connection, and keeps its memory reserved, until it is dropped.
 struct ConnectionSlot {
-    _permit: OwnedSemaphorePermit,
+    _counted: CountedConnection,
     _buffers: Option<Reservation>,
     /// Becomes `ConnectionInfo::account`.
     account: Option<MemoryAccount>,
@@ -373,7 +380,7 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let (socket, from) = listener.accept().await.expect("accepted");
         let stream = open_stream(socket, from, None, HttpVersion::Http2);
-        let permit = slots.take().expect("a slot");
+        let permit = slots.take(from.ip()).expect("a slot");
         let mut silent = IncomingConnection::new(stream, permit, Duration::from_millis(1));
         client
             .write_all(&[1; PREFACE_BYTES - 1])
@@ -385,16 +392,12 @@ mod tests {
             .expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         drop(silent);
-        assert_eq!(
-            slots.permits.available_permits(),
-            2,
-            "the permit is returned"
-        );
+        assert_eq!(slots.counts.free(), 2, "the permit is returned");
 
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let (socket, from) = listener.accept().await.expect("accepted");
         let stream = open_stream(socket, from, None, HttpVersion::Http2);
-        let permit = slots.take().expect("a slot");
+        let permit = slots.take(from.ip()).expect("a slot");
         let mut active = IncomingConnection::new(stream, permit, PREFACE_TIMEOUT);
         client
             .write_all(&[1; PREFACE_BYTES])

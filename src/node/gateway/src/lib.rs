@@ -21,6 +21,7 @@ mod responses;
 mod work;
 
 pub mod audit;
+mod connection_counts;
 mod connection_info;
 mod connections;
 mod gzip;
