@@ -17,6 +17,11 @@ pub fn tune_limits(settings: &ExtremeSettings) {
         ("log_segment_bytes", settings.log_segment_bytes),
         ("snapshot_chunk_bytes", settings.snapshot_chunk_bytes),
         ("log_caches_bytes", settings.log_caches_bytes),
+        // As in a real node, the index gets twice as much as the caches.
+        (
+            "log_index_bytes",
+            settings.log_caches_bytes.map(|bytes| 2 * bytes),
+        ),
         ("command_read_rows", settings.command_read_rows),
         ("command_range_rows", settings.command_range_rows),
         ("command_release_bytes", settings.command_release_bytes),

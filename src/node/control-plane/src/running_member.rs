@@ -354,9 +354,11 @@ impl RunningMember {
 }
 
 fn raft_timing(config: &NodeConfig) -> Timing {
-    let log_caches_bytes = MemoryBudget::new(config.memory_mib).log_caches_bytes as u64;
+    let budget = MemoryBudget::new(config.memory_mib);
+    let tuned = |name, size_bytes: usize| kvorum_platform::tunable(name, size_bytes as u64);
     Timing {
-        log_caches_bytes: kvorum_platform::tunable("log_caches_bytes", log_caches_bytes),
+        log_caches_bytes: tuned("log_caches_bytes", budget.log_caches_bytes),
+        log_index_bytes: tuned("log_index_bytes", budget.log_index_bytes),
         ..config.timing.clone()
     }
 }

@@ -133,10 +133,11 @@ async fn open_engine(
     let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| {
         disk.table_file_bytes()
     });
+    let write_budget_bytes = kvorum_rocksdb::write_budget_within(plan.write_buffer_bytes);
     let options = RocksOptions {
         block_cache_bytes: plan.block_cache_bytes,
         // The buffers must fit on a disk that has just become full.
-        write_buffer_bytes: plan.write_buffer_bytes.min(4 * file_bytes as usize),
+        write_buffer_bytes: write_budget_bytes.min(4 * file_bytes as usize),
         file_bytes,
         max_open_files,
         ..RocksOptions::default()

@@ -4,11 +4,12 @@
 //! | --- | --- | --- |
 //! | calls and connections of all ports | 256 MiB | 1/2 |
 //! | block cache | 32 MiB | 1/4 |
-//! | write buffers | 32 MiB | 1/16, up to 256 MiB in total |
+//! | write buffers | 64 MiB | 1/8, up to 512 MiB in total |
 //! | log caches of all replicas | 16 MiB | 1/32 |
-//! | the rest: the program, replication, compactions, the allocator's reserve | 176 MiB | the rest |
+//! | index of the log entries that other nodes lack | 32 MiB | 1/16 |
+//! | the rest: the program, replication, compactions, the allocator's reserve | 112 MiB | the rest |
 //!
-//! Below 512 MiB, only the calls and the log caches get less.
+//! Below 512 MiB, only the calls, the log caches and the log index get less.
 
 use std::fs;
 use std::path::Path;
@@ -23,15 +24,17 @@ const MIN_MEMORY_MIB: u64 = 384;
 const MIN_DEFAULT_MIB: u64 = 512;
 /// No machine has more. The limit keeps all computations from overflowing.
 const MAX_MEMORY_MIB: u64 = 1 << 30;
-const MAX_WRITE_BUFFER_BYTES: usize = 256 * MIB;
+const MAX_WRITE_BUFFER_BYTES: usize = 512 * MIB;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryBudget {
     pub limit_bytes: usize,
     pub calls_bytes: usize,
     pub block_cache_bytes: usize,
+    /// Includes the buffers that are being flushed, or that a long read keeps.
     pub write_buffer_bytes: usize,
     pub log_caches_bytes: usize,
+    pub log_index_bytes: usize,
 }
 
 impl MemoryBudget {
@@ -42,8 +45,9 @@ impl MemoryBudget {
             limit_bytes,
             calls_bytes: (limit_bytes / 2).min(limit_bytes - 256 * MIB),
             block_cache_bytes: (limit_bytes / 4 - 96 * MIB).max(32 * MIB),
-            write_buffer_bytes: (limit_bytes / 16).clamp(32 * MIB, MAX_WRITE_BUFFER_BYTES),
+            write_buffer_bytes: (limit_bytes / 8).clamp(64 * MIB, MAX_WRITE_BUFFER_BYTES),
             log_caches_bytes: limit_bytes / 32,
+            log_index_bytes: limit_bytes / 16,
         }
     }
 
@@ -53,16 +57,18 @@ impl MemoryBudget {
     }
 
     /// Returns the name and the size of each part.
-    pub fn parts(&self) -> [(&'static str, usize); 5] {
+    pub fn parts(&self) -> [(&'static str, usize); 6] {
         let named_bytes = self.calls_bytes
             + self.block_cache_bytes
             + self.write_buffer_bytes
-            + self.log_caches_bytes;
+            + self.log_caches_bytes
+            + self.log_index_bytes;
         [
             ("calls", self.calls_bytes),
             ("block_cache", self.block_cache_bytes),
             ("write_buffers", self.write_buffer_bytes),
             ("log_caches", self.log_caches_bytes),
+            ("log_index", self.log_index_bytes),
             ("other", self.limit_bytes - named_bytes),
         ]
     }
@@ -150,9 +156,9 @@ mod tests {
                 .parts()
                 .map(|(_, size_bytes)| size_bytes / MIB)
         };
-        assert_eq!(parts_mib(384), [128, 32, 32, 12, 180]);
-        assert_eq!(parts_mib(512), [256, 32, 32, 16, 176]);
-        assert_eq!(parts_mib(4096), [2048, 928, 256, 128, 736]);
+        assert_eq!(parts_mib(384), [128, 32, 64, 12, 24, 124]);
+        assert_eq!(parts_mib(512), [256, 32, 64, 16, 32, 112]);
+        assert_eq!(parts_mib(4096), [2048, 928, 512, 128, 256, 224]);
     }
 
     #[test]

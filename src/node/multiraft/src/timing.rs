@@ -55,6 +55,8 @@ pub struct Timing {
     /// The total size of the log caches of all replicas on the node, in bytes. Also limits the large entries that
     /// the node applies at a time, and those that are in flight to each other node.
     pub log_caches_bytes: u64,
+    /// The memory for the index of the entries that the node keeps for replicas that are down or behind, in bytes.
+    pub log_index_bytes: u64,
 }
 
 impl Default for Timing {
@@ -78,6 +80,7 @@ impl Default for Timing {
             snapshot_log_bytes: 1024 * 1024 * 1024,
             snapshot_bytes_per_s: 64 * 1024 * 1024,
             log_caches_bytes: 64 * 1024 * 1024,
+            log_index_bytes: 128 * 1024 * 1024,
         }
     }
 }

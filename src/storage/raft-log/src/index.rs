@@ -9,6 +9,9 @@ use super::record::{ChangeLocation, LogChange};
 use crate::entry::{LogId, Vote};
 use kvorum_types::{Error, Result, ShardId};
 
+/// The memory that the index needs for each entry, including the unused parts of its tree and the allocator's rounding.
+pub const INDEX_BYTES_PER_ENTRY: u64 = 160;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexedEntry {
     pub log_id: LogId,

@@ -39,7 +39,7 @@ use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
-pub use index::IndexedEntry;
+pub use index::{INDEX_BYTES_PER_ENTRY, IndexedEntry};
 pub use record::{LogChange, RecordPosition};
 
 use entry::{LogId, StoredEntry, Vote};

@@ -40,6 +40,7 @@ mod staging;
 mod throttle;
 mod verified_scan;
 mod write_back;
+mod write_memory;
 mod writer_version;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +54,7 @@ use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
 
 pub use manifest::check_manifest;
 pub use options::RocksOptions;
+pub use write_memory::write_budget_within;
 
 use database::{Database, engine_error, io_error};
 use kvorum_rows::engine::{

@@ -24,14 +24,12 @@ use crate::core::Env;
 use crate::health::RecentHeartbeats;
 use crate::registry::GroupRegistry;
 use crate::{Group, TypeConfig};
+use kvorum_raft_log::INDEX_BYTES_PER_ENTRY;
 use kvorum_rows::mvcc;
 use kvorum_types::{NodeId, ShardId};
 
 /// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.
 const DISK_DIVISOR: u64 = 8;
-/// The backlogs may have one entry for this many bytes of `Timing::log_caches_bytes`. The index of the log is in memory, and
-/// needs about twice as many bytes for each entry.
-const CACHE_BYTES_PER_ENTRY: u64 = 64;
 /// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
 const LAG_FACTOR: u32 = 3;
 
@@ -74,7 +72,7 @@ impl CatchUpLogs {
         // The space that would be free without the backlogs. Otherwise, keeping them would shrink their own budget.
         let free_bytes = left_bytes.saturating_add(self.kept_bytes);
         BacklogBudget {
-            entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
+            entries: env.timing.log_index_bytes / INDEX_BYTES_PER_ENTRY,
             size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
         }
     }

@@ -173,7 +173,7 @@ async fn the_log_is_given_up_if_it_exceeds_the_shard_the_memory_or_its_share_of_
         ),
         (
             Timing {
-                log_caches_bytes: 4000,
+                log_index_bytes: 10_000,
                 ..timing()
             },
             None,
