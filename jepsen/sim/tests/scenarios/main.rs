@@ -13,6 +13,7 @@ mod full_followers;
 mod growth;
 mod idle_subscribers;
 mod load_splits;
+mod memory;
 mod narrow_links;
 mod operation_costs;
 mod paused_leader;

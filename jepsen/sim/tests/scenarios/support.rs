@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_member::config::NodeConfig;
-use kvorum_memory::Purpose;
+use kvorum_memory::{MemoryAccount, OwnWork, Purpose};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};
@@ -73,6 +73,8 @@ pub struct NodeProbe {
     pub tasks: usize,
     /// The memory of calls, without that of connections.
     pub reserved_bytes: usize,
+    pub commit_account: Option<MemoryAccount>,
+    pub participant_account: Option<MemoryAccount>,
 }
 
 pub struct Scenario {
@@ -154,6 +156,7 @@ impl Scenario {
         self.machines[at].start(move || async move {
             let node = Node::start(config).await.expect("the node starts");
             let gateway = node.handle().gateway;
+            let account = |work| Some(gateway.memory().own_account(work).clone());
             loop {
                 let of_calls = Purpose::ALL
                     .into_iter()
@@ -166,6 +169,8 @@ impl Scenario {
                     reserved_bytes: of_calls
                         .map(|purpose| gateway.memory().used_bytes(purpose))
                         .sum(),
+                    commit_account: account(OwnWork::Commits),
+                    participant_account: account(OwnWork::Participants),
                 };
                 sleep(Duration::from_millis(47)).await;
             }

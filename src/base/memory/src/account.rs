@@ -21,6 +21,8 @@
 //! | large and brief | idle | 15/16 | no limit |
 //! | any other | any | 13/16 | its share |
 //! | overdraft, tried first | any | 13/16 | its share, plus 1/8 of the pool |
+//! | brief, with the [turn](crate::read_steps), tried first | any | 14/16 | its share, plus 3/16 of the pool |
+//! | any, tried first | [own work](crate::own_work), below its guarantee | no limit | no limit |
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -32,6 +34,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::fair_semaphore::FairSemaphore;
+use crate::own_work::{self, OwnWork};
+use crate::read_steps::ReadTurn;
 use kvorum_types::Error;
 
 /// The maximum size of a small reservation.
@@ -69,6 +73,8 @@ pub(crate) enum ReservationMode {
     /// Covers the largest possible result of a read, and is held only while this read runs. An idle account may take a
     /// large one from the part of the pool for small reservations.
     Brief,
+    /// Like `Brief`, for the call that has its account's turn. It may exceed the share, and overtakes all waiters.
+    BriefWithTurn,
     /// For a call that has already taken effect. It may exceed the account's quota, and its share by an eighth of the pool.
     Overdraft,
 }
@@ -89,6 +95,13 @@ impl MemoryRequest {
     fn is_small(&self) -> bool {
         self.held_bytes.saturating_add(self.more_bytes) <= SMALL_BYTES
     }
+
+    fn is_brief(&self) -> bool {
+        matches!(
+            self.mode,
+            ReservationMode::Brief | ReservationMode::BriefWithTurn
+        )
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -105,7 +118,7 @@ pub(crate) enum ExceededLimit {
 struct MemoryPool {
     size_bytes: usize,
     used_bytes: AtomicUsize,
-    /// The part of `used_bytes` that belongs to the node's own account.
+    /// The part of `used_bytes` that belongs to the node, and not to a user or a connection.
     node_bytes: AtomicUsize,
     purpose_bytes: [AtomicUsize; Purpose::ALL.len()],
     /// Held while a large reservation is checked and made. Small ones can only exceed a limit slightly.
@@ -120,25 +133,34 @@ struct MemoryPool {
 /// The memory for all calls of a node.
 pub struct MemoryLimit {
     node: MemoryAccount,
+    own_work: [MemoryAccount; OwnWork::COUNT],
     users: Mutex<HashMap<String, MemoryAccount>>,
 }
 
 impl MemoryLimit {
     /// Creates a pool of `size_bytes`.
     pub fn new(size_bytes: usize) -> Self {
-        let pool = MemoryPool {
+        let pool = Arc::new(MemoryPool {
             size_bytes,
             ..MemoryPool::default()
-        };
+        });
+        let account = |owner| MemoryAccount::new(pool.clone(), owner);
         Self {
-            node: MemoryAccount::new(Arc::new(pool), AccountOwner::Node),
+            node: account(AccountOwner::Node),
+            own_work: std::array::from_fn(|_| account(AccountOwner::OwnWork)),
             users: Mutex::default(),
         }
     }
 
-    /// Returns the account for the node's own work. Its reservations always succeed, and leave less for the others.
+    /// Returns the account for memory that has another limit, such as caches and connections. Its reservations always
+    /// succeed, and leave less for the others.
     pub fn node_account(&self) -> &MemoryAccount {
         &self.node
+    }
+
+    /// Returns the account for a kind of the node's own work.
+    pub fn own_account(&self, work: OwnWork) -> &MemoryAccount {
+        &self.own_work[work as usize]
     }
 
     /// Returns the account of a user.
@@ -168,6 +190,7 @@ impl MemoryLimit {
 
 enum AccountOwner {
     Node,
+    OwnWork,
     User(String),
     Connection,
 }
@@ -182,6 +205,7 @@ struct AccountState {
     /// The queues for large and for small reservations. Only the first waiter of a queue watches the pool.
     large_queue: tokio::sync::Mutex<()>,
     small_queue: tokio::sync::Mutex<()>,
+    read_turn: ReadTurn,
 }
 
 /// The memory that one user or connection has reserved. Clones refer to the same account.
@@ -199,6 +223,7 @@ impl MemoryAccount {
             quota_bytes: AtomicUsize::new(0),
             large_queue: Default::default(),
             small_queue: Default::default(),
+            read_turn: ReadTurn::default(),
         }))
     }
 
@@ -211,6 +236,15 @@ impl MemoryAccount {
     /// Returns a number that no other account of the node has.
     pub fn id(&self) -> usize {
         self.0.id
+    }
+
+    /// Whether this is the node's account, or one for its own work.
+    pub fn belongs_to_node(&self) -> bool {
+        matches!(self.0.owner, AccountOwner::Node | AccountOwner::OwnWork)
+    }
+
+    pub(crate) fn read_turn(&self) -> &ReadTurn {
+        &self.0.read_turn
     }
 
     /// Returns the limit on threads for long work, which all accounts of the node share. Only the first call uses `count`.
@@ -271,12 +305,10 @@ impl MemoryAccount {
             used_bytes,
             ..
         } = &*self.0;
-        let own = if matches!(owner, AccountOwner::Node) {
-            &pool.node_bytes
-        } else {
-            used_bytes
-        };
-        [own, &pool.used_bytes, &pool.purpose_bytes[purpose as usize]].into_iter()
+        let own = (!matches!(owner, AccountOwner::Node)).then_some(used_bytes);
+        let node = self.belongs_to_node().then_some(&pool.node_bytes);
+        let totals = [&pool.used_bytes, &pool.purpose_bytes[purpose as usize]];
+        own.into_iter().chain(node).chain(totals)
     }
 
     pub(crate) fn try_add(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
@@ -305,11 +337,15 @@ impl MemoryAccount {
         if matches!(self.0.owner, AccountOwner::Node) || more_bytes == 0 {
             return Ok(());
         }
-        if held_bytes.saturating_add(more_bytes) > self.max_bytes() {
+        let own_bytes = self.0.used_bytes.load(SeqCst);
+        if matches!(self.0.owner, AccountOwner::OwnWork) {
+            if own_bytes < own_work::guaranteed_bytes(pool.size_bytes, request.is_small()) {
+                return Ok(());
+            }
+        } else if held_bytes.saturating_add(more_bytes) > self.max_bytes() {
             return Err(ExceededLimit::TooLarge);
         }
 
-        let own_bytes = self.0.used_bytes.load(SeqCst);
         let all_bytes = pool.used_bytes.load(SeqCst);
         let others_bytes = all_bytes.saturating_sub(own_bytes);
         let share_bytes = pool.size_bytes.saturating_sub(others_bytes) / 2;
@@ -324,15 +360,25 @@ impl MemoryAccount {
         }
         self.check_quota(request)?;
 
+        // This is enough for the largest result of a call, and for one further step.
+        let turn_bytes = pool.size_bytes / 16 * 3;
+        let has_turn = mode == ReservationMode::BriefWithTurn;
+        if has_turn && fits_below(14) && fits_share_plus(turn_bytes) {
+            return Ok(());
+        }
+
         // The smaller a reservation and its account, the more of the pool it may use.
         let is_idle = own_bytes <= IDLE_BYTES;
         let fits = if request.is_small() && is_idle {
-            // These may use the whole pool. The node's own account has no limit and could fill it, so the memory of
-            // that account doesn't count here.
+            // These may use the whole pool. The node's accounts could fill it, so their memory doesn't count here.
             all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
         } else if request.is_small() {
-            fits_below(15) && fits_share_plus(pool.size_bytes / 32)
-        } else if is_idle && mode == ReservationMode::Brief {
+            // The call with the turn must not lock out the small calls of its account.
+            let extra_bytes = pool.size_bytes / 32;
+            let fits_beside_turn =
+                || self.0.read_turn.is_taken() && fits_share_plus(turn_bytes + extra_bytes);
+            fits_below(15) && (fits_share_plus(extra_bytes) || fits_beside_turn())
+        } else if is_idle && request.is_brief() {
             fits_below(15)
         } else {
             fits_below(13) && fits_share_plus(0)
@@ -362,7 +408,7 @@ impl MemoryAccount {
     /// 14/16 of the pool are in use.
     pub(crate) fn check_kept(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
         let is_full = self.0.pool.used_bytes.load(SeqCst) > self.0.pool.size_bytes / 16 * 14;
-        let is_exempt = request.is_small() || matches!(self.0.owner, AccountOwner::Node);
+        let is_exempt = request.is_small() || self.belongs_to_node();
         if is_full && !is_exempt {
             Err(ExceededLimit::Share)
         } else {
@@ -378,19 +424,21 @@ impl MemoryAccount {
         timeout: Duration,
     ) -> Result<(), ExceededLimit> {
         let pool = &self.0.pool;
-        let queue = if request.is_small() {
-            &self.0.small_queue
+        let queue = if request.mode == ReservationMode::BriefWithTurn {
+            None
+        } else if request.is_small() {
+            Some(&self.0.small_queue)
         } else {
-            &self.0.large_queue
+            Some(&self.0.large_queue)
         };
         let is_final = |result: &Result<(), ExceededLimit>| match result {
             Ok(()) | Err(ExceededLimit::TooLarge) => true,
-            Err(ExceededLimit::Quota) => request.mode == ReservationMode::Brief,
+            Err(ExceededLimit::Quota) => request.is_brief(),
             Err(ExceededLimit::Share) => false,
         };
 
         // A request must not overtake the account's waiters, even if it would fit.
-        let is_first = queue.try_lock().is_ok();
+        let is_first = queue.is_none_or(|queue| queue.try_lock().is_ok());
         let mut result = if is_first {
             self.try_add(request)
         } else {
@@ -403,7 +451,10 @@ impl MemoryAccount {
 
         let deadline = Instant::now() + timeout;
         let wait = async {
-            let _guard = queue.lock().await;
+            let _guard = match queue {
+                Some(queue) => Some(queue.lock().await),
+                None => None,
+            };
             let _waiter = PoolWaiter::new(pool);
             loop {
                 let released = pool.released.notified();
@@ -428,7 +479,8 @@ impl MemoryAccount {
             .div_ceil(1024);
         let owner = match &self.0.owner {
             AccountOwner::User(name) => format!("user {name}"),
-            AccountOwner::Node | AccountOwner::Connection => "this connection".to_owned(),
+            AccountOwner::Node | AccountOwner::OwnWork => "this kind of internal work".to_owned(),
+            AccountOwner::Connection => "this connection".to_owned(),
         };
         let message = match exceeded {
             ExceededLimit::TooLarge => {
@@ -473,81 +525,4 @@ impl Drop for PoolWaiter<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Reservation;
-    use kvorum_types::ErrorKind;
-
-    const MIB: usize = 1 << 20;
-
-    /// Reserves pieces of `piece_bytes` until one is refused.
-    fn fill(account: &MemoryAccount, piece_bytes: usize) -> Vec<Reservation> {
-        let piece = || {
-            let mut piece = account.reservation(Purpose::Results);
-            piece.grow(piece_bytes).ok().map(|()| piece)
-        };
-        std::iter::from_fn(piece).collect()
-    }
-
-    #[test]
-    fn an_account_gets_half_of_what_the_others_leave() {
-        let limit = MemoryLimit::new(256 * MIB);
-        let held = ["a", "b", "c"].map(|user| fill(&limit.user_account(user), MIB));
-        assert_eq!(held.each_ref().map(Vec::len), [128, 64, 16]);
-        assert_eq!(limit.used_bytes(Purpose::Results), 208 * MIB);
-        drop(held);
-        assert_eq!(limit.used_bytes(Purpose::Results), 0);
-    }
-
-    #[test]
-    fn small_calls_pass_when_many_accounts_have_used_up_their_shares() {
-        let limit = MemoryLimit::new(256 * MIB);
-        let accounts: Vec<_> = (0..30).map(|_| limit.connection_account()).collect();
-        let _held = [MIB, 16 * 1024].map(|piece| {
-            accounts
-                .iter()
-                .map(|it| fill(it, piece))
-                .collect::<Vec<_>>()
-        });
-        let mut other = limit.connection_account().reservation(Purpose::Requests);
-        other.grow(64 * 1024).expect("a small call");
-        let error = other.grow(MIB).expect_err("a large call");
-        assert!(error.overloaded && error.retry_after_ms > 0, "{error}");
-        limit
-            .node_account()
-            .reservation(Purpose::Results)
-            .grow(64 * MIB)
-            .expect("the node's own work");
-    }
-
-    #[test]
-    fn a_call_that_can_never_fit_is_invalid() {
-        let mut memory = MemoryLimit::new(256 * MIB)
-            .user_account("a")
-            .reservation(Purpose::Requests);
-        assert_eq!(
-            memory.grow(129 * MIB).map_err(|error| error.kind),
-            Err(ErrorKind::Invalid)
-        );
-    }
-
-    #[test]
-    fn a_call_above_the_quota_runs_alone() {
-        let account = MemoryLimit::new(256 * MIB).user_account("a");
-        account.set_quota(MIB);
-        assert_eq!(fill(&account, 20 * MIB).len(), 1);
-    }
-
-    #[tokio::test]
-    async fn a_waiter_gets_the_memory_that_is_returned() {
-        let account = MemoryLimit::new(256 * MIB).user_account("a");
-        let held = fill(&account, MIB);
-        let mut waiter = account.reservation(Purpose::Results);
-        waiter
-            .grow_within(MIB, Duration::ZERO)
-            .await
-            .expect_err("the share is used up");
-        let (grown, ()) = tokio::join!(biased; waiter.grow_within(MIB, Duration::from_secs(60)), async { drop(held) });
-        grown.expect("the memory was returned");
-    }
-}
+mod tests;

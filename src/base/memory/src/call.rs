@@ -15,9 +15,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::account::{MemoryAccount, Purpose, ReservationMode};
 use crate::fair_semaphore::{FairPermit, FairSemaphore};
+use crate::read_steps::ReadSteps;
 use crate::reservation::Reservation;
 use kvorum_types::Result;
 
@@ -58,6 +60,7 @@ struct CallReservations {
 struct OpenedCall {
     account: MemoryAccount,
     reserved: Mutex<CallReservations>,
+    steps: ReadSteps,
 }
 
 /// The memory of one call. Clones refer to the same call. The default value stands for work outside of any call: its
@@ -89,6 +92,7 @@ impl CallMemory {
                 request: account.reservation(Purpose::Requests),
                 charged: account.reservation(Purpose::Results),
             }),
+            steps: ReadSteps::default(),
         });
         self.keep(request);
     }
@@ -177,9 +181,12 @@ impl CallMemory {
         self.with_reservations(|reserved| reserved.charged.shrink_to(mark.0));
     }
 
-    /// Returns all memory that has been charged.
+    /// Returns all memory that has been charged. Call this when a message of the response has been encoded.
     pub fn release_charges(&self) {
         self.release_to(ChargeSavepoint(0));
+        if let Some(call) = self.opened() {
+            call.steps.end_turn();
+        }
     }
 
     /// See [`reserve`].
@@ -222,6 +229,9 @@ impl CallMemory {
     /// So call [`Reservation::keep_result`] as soon as the read has ended. That reduces the reservation to the actual
     /// size of the result, and refuses a large result if the pool is nearly used up.
     ///
+    /// A call that has read before may exceed its account's share, so that it can end and return its earlier results. Only
+    /// one call of an account does this at a time.
+    ///
     /// # Errors
     ///
     /// The errors of [`Reservation::grow`].
@@ -230,16 +240,31 @@ impl CallMemory {
         max_bytes: usize,
         timeout: Duration,
     ) -> Result<Reservation> {
-        let mut memory = self.reservation(Purpose::Results);
-        memory
-            .acquire_within(
-                ReservationMode::Brief,
-                max_bytes,
-                self.size_bytes(),
-                timeout,
-            )
-            .await?;
-        Ok(memory)
+        let reserve = |mode, timeout| async move {
+            let mut memory = self.reservation(Purpose::Results);
+            memory
+                .acquire_within(mode, max_bytes, self.size_bytes(), timeout)
+                .await?;
+            Ok(memory)
+        };
+        let Some(call) = self.opened() else {
+            return reserve(ReservationMode::Brief, timeout).await;
+        };
+        if timeout.is_zero() || call.steps.begin() {
+            return reserve(ReservationMode::Brief, timeout).await;
+        }
+
+        let started_at = Instant::now();
+        let _turn = tokio::select! {
+            biased;
+            within_share = reserve(ReservationMode::Brief, timeout) => {
+                call.steps.end_turn();
+                return within_share;
+            }
+            turn = call.steps.wait_for(call.account.read_turn()) => turn,
+        };
+        let time_left = timeout.saturating_sub(started_at.elapsed());
+        reserve(ReservationMode::BriefWithTurn, time_left).await
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! MemoryLimit        one for each node
-//!   MemoryAccount    one for each user; without TLS, one for each connection
+//!   MemoryAccount    one for each user; without TLS, one for each connection; one for each kind of `OwnWork`
 //!     CallMemory     one for each call, in a task-local scope
 //!     Reservation    an amount that is returned when the value is dropped
 //! ```
@@ -27,6 +27,8 @@ mod call;
 mod compute;
 mod decode;
 mod fair_semaphore;
+mod own_work;
+mod read_steps;
 mod reservation;
 
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
@@ -34,4 +36,5 @@ pub use call::{CallMemory, ChargeSavepoint, charge, inherit, reserve};
 pub use compute::ComputeLimiter;
 pub use decode::{DecodeCosts, REQUEST_COPIES};
 pub use fair_semaphore::{FairPermit, FairSemaphore};
+pub use own_work::OwnWork;
 pub use reservation::Reservation;

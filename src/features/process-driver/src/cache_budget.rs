@@ -19,7 +19,6 @@ pub struct CacheBudget {
     max_bytes: usize,
     /// Pays for the work that no user of this node has asked for: timers, and the calls of other nodes.
     background: MemoryAccount,
-    node_account_id: usize,
 }
 
 impl CacheBudget {
@@ -35,17 +34,14 @@ impl CacheBudget {
             used: Arc::new(Mutex::new(account.reservation(Purpose::Caches))),
             max_bytes,
             background,
-            node_account_id: account.id(),
         }
     }
 
     /// Returns an empty reservation on the account of the current call, or on the engines' own account.
     pub fn work_memory(&self, kind: WorkKind) -> WorkMemory {
-        // Avoid the node's own account, because it has no limit.
+        // Avoid the node's accounts, because they have no quota.
         let call = CallMemory::current();
-        let account = call
-            .account()
-            .filter(|account| account.id() != self.node_account_id);
+        let account = call.account().filter(|account| !account.belongs_to_node());
         WorkMemory::new(kind, account.unwrap_or(&self.background))
     }
 

@@ -116,7 +116,13 @@ impl RunningMember {
         let timestamps = TimestampBatcher::start(oracle.clone());
         let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
         let delegated_clients = DelegatedClients::new(dialer, record.clone());
-        let member = Arc::new(Member::new(cluster, record, multiraft, timestamps));
+        let member = Arc::new(Member::new(
+            cluster,
+            record,
+            multiraft,
+            timestamps,
+            memory.clone(),
+        ));
         member.redundancy.lock().is_new_node = is_new_node;
 
         // Create the handling of requests and transactions.

@@ -21,6 +21,7 @@ use crate::stall_detector::NodeHealth;
 use crate::txn_driver::TxnHost;
 use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::Problem;
+use kvorum_memory::MemoryLimit;
 use kvorum_multiraft::MultiRaft;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_types::{ClusterId, Error, NodeRecord, Result, Timestamp};
@@ -102,12 +103,13 @@ impl Member {
         record: NodeRecord,
         multiraft: Arc<MultiRaft>,
         timestamps: TimestampBatcher,
+        memory: Arc<MemoryLimit>,
     ) -> Self {
         let health = Arc::new(NodeHealth::new(record.id));
         let context = Arc::new(NodeContext::new(cluster, record, multiraft, timestamps));
         let disk = Arc::new(DiskSpace::default());
         Self {
-            transactions: Arc::new(TxnHost::new(context.clone(), disk.clone())),
+            transactions: Arc::new(TxnHost::new(context.clone(), disk.clone(), memory)),
             closed_timestamps: Arc::new(ClosedTimestampUpdater::new(
                 context.clone(),
                 health.clone(),

@@ -27,7 +27,9 @@ use kvorum_gateway::{
     KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
 };
 use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
-use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, REQUEST_COPIES, Reservation};
+use kvorum_memory::{
+    CallMemory, MemoryAccount, MemoryLimit, OwnWork, Purpose, REQUEST_COPIES, Reservation,
+};
 use kvorum_platform::task;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_request::Request;
@@ -168,18 +170,30 @@ impl SessionMemory {
             mut reserved,
             quota,
         } = memory;
-        let user_account = delegated_user.map(|user| self.limit.user_account(user));
-        let account = user_account.as_ref().unwrap_or(&self.account);
+        let request_account = self.request_account(delegated_user);
+        let account = request_account.as_ref().unwrap_or(&self.account);
         let response = ResponseMemory {
             _overhead: reserved.split_off(REQUEST_OVERHEAD_BYTES),
             reply: ReplyMemory::new(account, memory_timeout(request)),
         };
 
         let call = match quota {
-            Ok(()) => open_call(reserved, user_account),
+            Ok(()) => open_call(reserved, request_account),
             Err(error) => Err(*error),
         };
         (call, response)
+    }
+
+    /// Returns the account of a request, unless it is that of the session. The session of another node has no limit, so
+    /// that it never waits. Instead, each of its requests can be refused.
+    fn request_account(&self, delegated_user: Option<&str>) -> Option<MemoryAccount> {
+        match delegated_user {
+            Some(user) => Some(self.limit.user_account(user)),
+            None if self.account.belongs_to_node() => {
+                Some(self.limit.own_account(OwnWork::PeerRequests).clone())
+            }
+            None => None,
+        }
     }
 }
 
@@ -224,9 +238,11 @@ async fn decode(
 }
 
 /// Returns the memory scope in which one request runs. It keeps `reserved` until the request ends.
-fn open_call(mut reserved: Reservation, user_account: Option<MemoryAccount>) -> Result<CallMemory> {
-    // A request that a node has forwarded counts for its user.
-    if let Some(account) = user_account {
+fn open_call(
+    mut reserved: Reservation,
+    request_account: Option<MemoryAccount>,
+) -> Result<CallMemory> {
+    if let Some(account) = request_account {
         let size_bytes = reserved.size_bytes();
         reserved = account.reservation(Purpose::Requests);
         reserved.grow(size_bytes)?;
@@ -247,4 +263,31 @@ fn memory_timeout(request: Option<&Request>) -> Duration {
         _ => limits::DEFAULT_DEADLINE_MS,
     };
     Duration::from_millis(deadline_ms * 4 / 5)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_requests_of_another_node_have_a_share() {
+        const MIB: usize = 1 << 20;
+        let limit = Arc::new(MemoryLimit::new(256 * MIB));
+        let call = CallMemory::unopened();
+        call.open(limit.node_account().reservation(Purpose::Requests));
+        let session = call.enter(|| SessionMemory::new(limit.clone()));
+        let begin = |_| {
+            let mut reserved = session.account.reservation(Purpose::Requests);
+            reserved
+                .grow(MIB + REQUEST_OVERHEAD_BYTES)
+                .expect("the session never waits");
+            let memory = RequestMemory {
+                reserved,
+                quota: Ok(()),
+            };
+            session.begin_request(memory, None, None).0.ok()
+        };
+        let _running: Vec<_> = (0..300).filter_map(begin).collect();
+        assert_eq!(limit.used_bytes(Purpose::Requests), 127 * MIB);
+    }
 }

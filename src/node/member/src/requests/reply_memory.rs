@@ -70,12 +70,7 @@ impl ReplyEstimate {
     pub fn of(request: &Request) -> Self {
         match request {
             Request::Get(_) | Request::Lock(_) => Self::read(0),
-            // Reserve for the largest values. Otherwise, concurrent requests could each hold a part of the memory, and
-            // none would get enough for its reply.
-            Request::GetMany(many) => {
-                let value_bytes = many.keys.len().saturating_mul(limits::MAX_VALUE_BYTES);
-                Self::read(REPLY_COPIES * value_bytes.min(limits::MAX_GET_BYTES) + 64 * 1024)
-            }
+            Request::GetMany(many) => Self::of_keys(many.keys.len()),
             Request::ScanPage(_) => Self::PAGE,
             Request::Batch(batch) => Self::of_batch(batch),
             Request::ChangesPage(page) if page.count_only => Self::read(0),
@@ -96,6 +91,15 @@ impl ReplyEstimate {
                 RequestEffect::MayChange => Self::WRITE,
             },
         }
+    }
+
+    fn of_keys(key_count: usize) -> Self {
+        // The reply ends with the shard in which it reaches the size of a page. That shard can add a whole page.
+        const MAX_VALUES_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES;
+        let value_bytes = key_count.saturating_mul(limits::MAX_VALUE_BYTES);
+        // A record also has metadata.
+        let item_bytes = key_count.min(limits::MAX_GET_KEYS) * 2 * ITEM_OVERHEAD_BYTES;
+        Self::read(REPLY_COPIES * value_bytes.min(MAX_VALUES_BYTES) + item_bytes + 64 * 1024)
     }
 
     fn of_backup(backup: &v1::BackupRequest) -> Self {

@@ -14,18 +14,18 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument, Span};
 
 use super::constraints;
 use super::host::TxnHost;
+use super::memory::CommitMemory;
 use super::router::{TxnRouter, transfer_time};
 use super::running_txn::{TxnJob, TxnMachine};
 use crate::node_context::NodeContext;
 use kvorum_health::disk_space::{SpaceNeed, needs_of_writes};
-use kvorum_memory::CallMemory;
 use kvorum_protocol::convert;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::wait_times::WaitTimes;
@@ -108,7 +108,7 @@ async fn commit_checked(
     deadlines: CommitDeadlines,
 ) -> Result<Timestamp> {
     check_disk_space(router, &commit).await?;
-    let memory = CommitMemory::hold(router, &commit)?;
+    let memory = CommitMemory::hold(router, &commit.part, deadlines.give_up).await?;
     let txn = commit.id;
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
 
@@ -245,27 +245,6 @@ fn leads_primary(context: &NodeContext, commit: &TxnCommit) -> bool {
     };
     let replica = context.replicas().containing(primary);
     replica.is_some_and(|replica| replica.is_leader())
-}
-
-/// Keeps the memory of a commit reserved until its coordinator has ended, which can be after its call.
-struct CommitMemory {
-    _call: CallMemory,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl CommitMemory {
-    fn hold(router: &TxnRouter, commit: &TxnCommit) -> Result<Self> {
-        let call = CallMemory::current();
-        let permit = match call.account() {
-            Some(_) => None,
-            // Background work belongs to no call, so it has a limit of its own.
-            None => Some(router.reserve_memory(commit.part.size_bytes())?),
-        };
-        Ok(Self {
-            _call: call,
-            _permit: permit,
-        })
-    }
 }
 
 /// What a coordinator holds until it has ended.

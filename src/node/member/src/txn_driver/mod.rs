@@ -51,6 +51,7 @@ mod coordinate;
 mod driver;
 mod expedite;
 mod host;
+mod memory;
 mod outbox;
 mod recover;
 mod resolve;

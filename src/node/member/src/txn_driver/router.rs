@@ -1,13 +1,12 @@
 //! Routes the requests of transactions: finds the leader of a key's shard, and sends the request to that
 //! node. The router also finds the ranges of shards, commits transactions that need only one local command, and holds
-//! what all coordinators of a node share: their memory limit, and the checks of features for constrained keys.
+//! what all coordinators of a node share: the checks of features for constrained keys.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -38,8 +37,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
-/// The maximum memory of all commits that this node coordinates for its own background work.
-const MAX_COMMIT_MEMORY_KIB: usize = 256 * 1024;
 
 /// Returns how many whole seconds the keys and values of a transaction may need on a narrow link.
 pub(super) fn transfer_time(part: &TxnPart) -> Duration {
@@ -72,8 +69,6 @@ pub(super) struct ShardRoute {
 #[derive(Clone)]
 pub struct TxnRouter {
     host: Weak<TxnHost>,
-    /// Limits the total memory of the commits that this node coordinates for its own background work.
-    commit_memory_kib: Arc<Semaphore>,
     /// Cancelled when the node stops. Pending transactions are then left to other nodes, which recover them.
     pub(super) stopping: CancellationToken,
     checks: Arc<OnceLock<WriteChecks>>,
@@ -87,7 +82,6 @@ impl TxnRouter {
     pub fn new(host: &Arc<TxnHost>, stopping: CancellationToken) -> Self {
         Self {
             host: Arc::downgrade(host),
-            commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)),
             stopping,
             checks: Arc::default(),
             other_shards: Arc::default(),
@@ -180,23 +174,6 @@ impl TxnRouter {
     ) -> Result<()> {
         let host = self.host()?;
         host.disk.admit(&host.context, needs).await
-    }
-
-    /// Reserves memory for a commit until the permit is dropped.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if too many commits are pending.
-    pub fn reserve_memory(&self, size_bytes: usize) -> Result<OwnedSemaphorePermit> {
-        // Count the commit's size twice, for the coordinator and its requests, and add 4 KiB.
-        let kib = size_bytes / 512 + 4;
-        let memory = self.commit_memory_kib.clone();
-        memory.try_acquire_many_owned(kib as u32).map_err(|_| {
-            Error::unavailable(format!(
-                "this node is already processing {MAX_COMMIT_MEMORY_KIB} KiB of commits; nothing was \
-                 started, try again later"
-            ))
-        })
     }
 
     /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use super::host::TxnHost;
+use super::memory::reserve_for_participant;
 use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::barrier::BarrierWait;
@@ -174,6 +175,11 @@ pub async fn answer(
         traced = span(host.context.replicas(), &message);
         trace::set_parent(&traced, &parent);
     }
+
+    let _memory = match message.request.part() {
+        Some(part) => Some(reserve_for_participant(&host, part)?),
+        None => None,
+    };
 
     let timeout_ms = message.timeout_ms.min(limits::MAX_DEADLINE_MS);
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
