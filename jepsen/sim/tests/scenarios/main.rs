@@ -14,6 +14,7 @@ mod growth;
 mod idle_subscribers;
 mod large_writes;
 mod load_splits;
+mod memory;
 mod narrow_links;
 mod operation_costs;
 mod paused_leader;

@@ -116,7 +116,13 @@ impl RunningMember {
         let timestamps = TimestampBatcher::start(oracle.clone());
         let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
         let delegated_clients = DelegatedClients::new(dialer, record.clone());
-        let member = Arc::new(Member::new(cluster, record, multiraft, timestamps));
+        let member = Arc::new(Member::new(
+            cluster,
+            record,
+            multiraft,
+            timestamps,
+            memory.clone(),
+        ));
         member.redundancy.lock().is_new_node = is_new_node;
 
         // Create the handling of requests and transactions.
@@ -354,9 +360,11 @@ impl RunningMember {
 }
 
 fn raft_timing(config: &NodeConfig) -> Timing {
-    let log_caches_bytes = MemoryBudget::new(config.memory_mib).log_caches_bytes as u64;
+    let budget = MemoryBudget::new(config.memory_mib);
+    let tuned = |name, size_bytes: usize| kvorum_platform::tunable(name, size_bytes as u64);
     Timing {
-        log_caches_bytes: kvorum_platform::tunable("log_caches_bytes", log_caches_bytes),
+        log_caches_bytes: tuned("log_caches_bytes", budget.log_caches_bytes),
+        log_index_bytes: tuned("log_index_bytes", budget.log_index_bytes),
         ..config.timing.clone()
     }
 }
