@@ -3,7 +3,7 @@
 //! | Part | At 512 MiB | Of each further MiB |
 //! | --- | --- | --- |
 //! | calls and connections of all ports | 256 MiB | 1/2 |
-//! | block cache | 32 MiB | 1/4 |
+//! | block cache | 32 MiB | 3/16 |
 //! | write buffers | 64 MiB | 1/8, up to 512 MiB in total |
 //! | log caches of all replicas | 16 MiB | 1/32 |
 //! | index of the log entries that other nodes lack | 32 MiB | 1/16 |
@@ -44,7 +44,7 @@ impl MemoryBudget {
         Self {
             limit_bytes,
             calls_bytes: (limit_bytes / 2).min(limit_bytes - 256 * MIB),
-            block_cache_bytes: (limit_bytes / 4 - 96 * MIB).max(32 * MIB),
+            block_cache_bytes: (limit_bytes / 16 * 3 - 64 * MIB).max(32 * MIB),
             write_buffer_bytes: (limit_bytes / 8).clamp(64 * MIB, MAX_WRITE_BUFFER_BYTES),
             log_caches_bytes: limit_bytes / 32,
             log_index_bytes: limit_bytes / 16,
@@ -158,7 +158,7 @@ mod tests {
         };
         assert_eq!(parts_mib(384), [128, 32, 64, 12, 24, 124]);
         assert_eq!(parts_mib(512), [256, 32, 64, 16, 32, 112]);
-        assert_eq!(parts_mib(4096), [2048, 928, 512, 128, 256, 224]);
+        assert_eq!(parts_mib(4096), [2048, 704, 512, 128, 256, 448]);
     }
 
     #[test]
