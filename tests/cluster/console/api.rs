@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvorum::client::{Batch, CancellationToken, SagaFilter, SagaStart, Task};
+use kvorum::client::{Batch, CancellationToken, SagaFilter, SagaStart, SubscribeOptions, Task};
 use kvorum::saga::Failure;
+use kvorum::types::KeyRange;
 use serde_json::{Value, json};
 
+use crate::incidents::require;
 use crate::security::http_client;
 use crate::support::{Cluster, eventually};
 
@@ -276,6 +278,60 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
             .len(),
         6
     );
+}
+
+async fn write_keys(client: &kvorum::Client, prefix: &str, count: usize) {
+    let put = |batch: Batch, number| batch.then_put(format!("{prefix}{number}"), "");
+    let batch = (0..count).fold(Batch::new(), put);
+    client.batch(batch).await.expect("written");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_changes_of_its_own_keys_are_unprocessed_for_a_consumer() {
+    let cluster = Cluster::start(1, 4).await;
+    let api = Api::of(&cluster);
+    let client = cluster.client().await;
+    for (name, prefix) in [("busy", "a/"), ("idle", "a-/")] {
+        let options = SubscribeOptions::prefix(prefix);
+        client
+            .consumers()
+            .open(name, options)
+            .await
+            .expect("opened");
+    }
+    let before = client.timestamp().await.expect("a timestamp");
+    for (prefix, count) in [("a/", 40), ("a0/", 2_700), ("a1/", 2), ("z/", 5)] {
+        write_keys(&client, prefix, count).await;
+    }
+    eventually("the console shows 40 changes and none", async || {
+        let reply = api.get("consumers").await;
+        let changes = |at: usize| {
+            let last = reply["consumers"][at]["lag"].as_array()?.last()?;
+            last["changes"].as_u64()
+        };
+        require(
+            [changes(0), changes(1)] == [Some(40), Some(0)],
+            reply.to_string(),
+        )
+    })
+    .await;
+
+    let count = async |prefixes: &[&'static str]| {
+        let ranges: Vec<KeyRange> = prefixes.iter().copied().map(KeyRange::prefix).collect();
+        let counted = client.connection().count_changes_after(&ranges, before);
+        counted.await.expect("counted")
+    };
+    assert_eq!(count(&["a/", "a1/", "z/"]).await, 47);
+    assert_eq!(count(&[""]).await, 2_747);
+
+    // The rows of `a2/` come after those that a count reads.
+    for _ in 0..3 {
+        write_keys(&client, "a0/", 5_000).await;
+    }
+    write_keys(&client, "a2/", 1).await;
+    assert_eq!(count(&["a2/"]).await, 1);
+    let estimate = count(&["a0/"]).await;
+    assert!((17_000..18_000).contains(&estimate), "{estimate} of 17,700");
 }
 
 const TRIP: &str = r#"{"name": "trip", "version": 1, "queue": "trips", "steps": [

@@ -17,11 +17,11 @@
 use std::collections::BTreeMap;
 
 use super::ShardState;
-use super::changes::{changelogs, rows_of};
+use super::changes::{changelogs, contains, merge_scans, rows_of};
 use kvorum_rows::changelog_row::ChangelogValue;
 use kvorum_rows::engine::View;
 use kvorum_rows::shard_history;
-use kvorum_types::{Result, ShardId, Timestamp};
+use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 
 /// The size of all changes after a timestamp is estimated from this number of rows in each changelog. A single
 /// row is not sufficient: if it was written long after its commit timestamp, the estimate is too low.
@@ -46,6 +46,37 @@ pub fn count_changes_after(view: &dyn View, state: &ShardState, after: Timestamp
         }
     }
     Ok(count)
+}
+
+/// Returns the number of changes to the keys in `ranges` after a timestamp. The ranges must be sorted and disjoint.
+///
+/// Reads at most `max_rows` rows. If the shard has more changes, the result is extrapolated from these rows, and is at
+/// least 1. So 0 always means that there are no changes.
+///
+/// # Errors
+///
+/// Errors of the storage engine; `Corrupt` if rows are malformed.
+pub fn count_changes_in(
+    view: &dyn View,
+    state: &ShardState,
+    ranges: &[KeyRange],
+    after: Timestamp,
+    max_rows: u64,
+) -> Result<u64> {
+    let logs = changelogs(state, Timestamp::MAX).filter(|changelog| changelog.through > after);
+    let scans = logs.map(|changelog| rows_of(view, changelog, after, Timestamp::MAX));
+    let mut matches: u64 = 0;
+    for (rows_read, row) in (0..).zip(merge_scans(scans)) {
+        if rows_read == max_rows {
+            let all_rows = count_changes_after(view, state, after)?;
+            let estimate = matches.saturating_mul(all_rows) / max_rows.max(1);
+            return Ok(estimate.max(matches).max(1));
+        }
+        let (row, _) = row?;
+        let (_, _, key) = shard_history::parse_key(&row)?;
+        matches += u64::from(contains(ranges, &key));
+    }
+    Ok(matches)
 }
 
 /// Returns the approximate size of the changes after a timestamp in each changelog that a shard reads, by the id of the

@@ -106,7 +106,7 @@ pub(super) fn changelogs(
 
 /// Merges scans of several changelogs by commit timestamp and key. Some rows may contain keys that belong to another
 /// shard since a split.
-fn merge_scans<'v>(
+pub(super) fn merge_scans<'v>(
     scans: impl Iterator<Item = RowIter<'v>>,
 ) -> impl Iterator<Item = Result<KeyValue>> {
     scans.kmerge_by(|a: &Result<KeyValue>, b: &Result<KeyValue>| match (a, b) {
@@ -176,13 +176,12 @@ pub fn span_of(ranges: &[KeyRange]) -> KeyRange {
     KeyRange::new(first.start.clone(), last.end.clone())
 }
 
-impl ChangesRequest {
-    fn contains(&self, key: &[u8]) -> bool {
-        let started = self.ranges.partition_point(|range| range.start <= key);
-        self.ranges[..started]
-            .last()
-            .is_some_and(|range| range.contains(key))
-    }
+/// Returns whether one of the sorted, disjoint `ranges` contains `key`.
+pub(super) fn contains(ranges: &[KeyRange], key: &[u8]) -> bool {
+    let started = ranges.partition_point(|range| range.start <= key);
+    ranges[..started]
+        .last()
+        .is_some_and(|range| range.contains(key))
 }
 
 /// The changes of a time range.
@@ -301,7 +300,7 @@ impl ChangesPagePlan {
                 break;
             }
 
-            if !request.contains(&key) {
+            if !contains(&request.ranges, &key) {
                 continue;
             }
             plan.add_change(commit_ts, (key, shard), change_bytes);

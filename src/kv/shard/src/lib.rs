@@ -64,7 +64,9 @@ mod tests;
 
 pub use apply::{AppliedEntry, ShardEntry, StateChange, applied_bytes, apply};
 pub use budget::CommandBudget;
-pub use changelog_size::{change_bytes_after, count_changes_after, truncation_point};
+pub use changelog_size::{
+    change_bytes_after, count_changes_after, count_changes_in, truncation_point,
+};
 pub use changes::{ChangesPage, ChangesPagePlan, ChangesRequest, span_of};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;

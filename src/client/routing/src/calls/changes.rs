@@ -1,6 +1,5 @@
 //! Requests for pages of the changelog and for named consumers.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::Connection;
@@ -97,25 +96,33 @@ impl Connection {
         Ok(expect_reply!(reply, Reply::Consumer)?.consumers)
     }
 
-    /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
-    /// `ranges`. Includes changes to other keys in these shards.
+    /// Returns the number of changes to the keys in `ranges` after a timestamp. Shards with very many changes
+    /// contribute an estimate.
     pub async fn count_changes_after(&self, ranges: &[KeyRange], after: Timestamp) -> Result<u64> {
-        let router = self.shared.map.router();
         let mut entries = 0;
-
-        // A shard always counts all of its changes. So ask it only once, even if it contains several ranges.
-        let mut counted = HashSet::new();
-        for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
-            if let Some((shard, _)) = router.shard_of(&range.start)
-                && !counted.insert(shard)
-            {
-                continue;
-            }
+        let mut remaining = KeyRange::merge(ranges.to_vec());
+        while let Some((first, further)) = remaining.split_first() {
             let request = v1::ChangesPageRequest {
                 count_only: true,
-                ..changes_request(range, after)
+                further_ranges: further
+                    .iter()
+                    .cloned()
+                    .map(convert::range_to_proto)
+                    .collect(),
+                ..changes_request(first.clone(), after)
             };
-            entries += self.changes_page(request).await?.behind;
+            let reply = self.changes_page(request).await?;
+            entries += reply.behind;
+
+            // A reply covers the keys of one shard.
+            let Some(end) = reply.range.and_then(|covered| covered.end) else {
+                break;
+            };
+            let rest = KeyRange::new(end, None);
+            remaining = remaining
+                .iter()
+                .filter_map(|range| range.intersect(&rest))
+                .collect();
         }
         Ok(entries)
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! changes            one page up to a given timestamp; first waits until the replica has all writes up to it
-//! count_changes      the approximate number of changes after a timestamp
+//! count_changes      the approximate number of changes to some keys after a timestamp
 //! wait_for_changes   a long poll: checks after entries are applied, until there is a change or the timeout passes
 //! ```
 //!
@@ -25,6 +25,8 @@ pub use long_poll::{ChangesWait, WaitContent};
 /// The maximum number of changelog rows that are examined for one page, including rows outside the requested
 /// range.
 const MAX_ROWS: usize = 20_000;
+/// The maximum number of changelog rows that are examined for a count. Lags are measured every few seconds.
+const MAX_COUNTED_ROWS: u64 = 10_000;
 
 impl Replica {
     /// Returns a page of the changes in the sorted `ranges` with timestamps above `after`, up to `up_to`. If an
@@ -72,15 +74,15 @@ impl Replica {
         Ok((page, source))
     }
 
-    /// Returns the approximate number of changes in this shard with timestamps above `after`. Changes that
-    /// this replica has not applied yet are not counted.
+    /// Returns the number of changes in the sorted `ranges` with timestamps above `after`. It is an estimate if the shard
+    /// has more than 10,000 changes since then. Changes that this replica has not applied yet are not counted.
     ///
     /// # Errors
     ///
     /// `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated past `after`.
-    pub async fn count_changes(&self, after: Timestamp) -> Result<u64> {
+    pub async fn count_changes(&self, ranges: Vec<KeyRange>, after: Timestamp) -> Result<u64> {
         let count = move |state: &ShardState, view: &dyn View| {
-            shard::count_changes_after(view, state, after)
+            shard::count_changes_in(view, state, &ranges, after, MAX_COUNTED_ROWS)
         };
         self.read_changelog(&self.context.read_limits().pages, |_| true, after, count)
             .await

@@ -277,7 +277,7 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "kvorum_consumer_lag_entries",
-        "Approximate number of changes after the consumer's position, including those of other keys in its shards.",
+        "Approximate number of changes to the consumer's keys after its position.",
     ),
     (
         "kvorum_sink_up",
@@ -297,7 +297,7 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "kvorum_index_lag_entries",
-        "Approximate number of changes after the index's watermark, including those of other keys in the indexed shards.",
+        "Approximate number of changes to the indexed keys after the index's watermark.",
     ),
     ("kvorum_sagas_in_memory", "Number of sagas in memory."),
     (

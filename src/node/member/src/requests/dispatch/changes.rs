@@ -2,7 +2,7 @@
 //!
 //! | The query has | The reply has |
 //! | --- | --- |
-//! | `count_only` | the number of changes after the timestamp `after` |
+//! | `count_only` | the number of changes to its keys after the timestamp `after` |
 //! | `up_to` | one page of the changes between `after` and `up_to` |
 //! | neither | the next changes after `after`, or only their timestamp; the request waits for them |
 
@@ -46,7 +46,7 @@ impl Dispatcher {
 
         if query.count_only {
             let _guard = self.node.in_flight.begin_read()?;
-            reply.behind = replica.count_changes(query.after).await?;
+            reply.behind = replica.count_changes(ranges.clone(), query.after).await?;
         } else if let Some(up_to) = query.up_to {
             // Read one page.
             let guard = self.node.in_flight.begin_read()?;
