@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::handlers::states;
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty, non_zero};
 use kvorum_client::Client;
@@ -30,12 +31,15 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
 
     let mut consumers = Vec::new();
     for record in &records {
+        let source = LagSource::Consumer(record.name.clone());
+        let last = lag.get(&source).and_then(|points| points.last());
         consumers.push(json!({
             "name": record.name,
+            "state": states::of_consumer(record, last),
             "ranges": record.ranges.iter().map(range_json).collect::<Value>(),
             "done_ts": non_zero(record.done_ts),
             "sink": record.sink.as_ref().map(sink_json),
-            "lag": lag_json(&lag, &LagSource::Consumer(record.name.clone())),
+            "lag": lag_json(&lag, &source),
         }));
     }
     Ok(json!({ "consumers": consumers }))

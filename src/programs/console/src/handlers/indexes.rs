@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
+use crate::handlers::states;
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty};
 use kvorum_access::AccessLevel;
@@ -71,6 +72,8 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let lag = request.cluster.lag(seconds).await?;
     let index = |index: &ListedIndex| {
         let ListedIndex { spec, progress, .. } = index;
+        let source = index.lag_source();
+        let last = lag.get(&source).and_then(|points| points.last());
         json!({
             "name": spec.name,
             "version": progress.version,
@@ -82,10 +85,10 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             "measure": non_empty(&spec.measure),
             "covering": spec.covering,
             "stemming": non_empty(&spec.stemming),
-            "state": non_empty(&progress.state).unwrap_or("waiting"),
+            "state": states::of_index(progress, last),
             "error": non_empty(&progress.halted_reason).or(non_empty(&progress.failing)),
             "dead_letters": progress.dead_letters,
-            "lag": lag_json(&lag, &index.lag_source()),
+            "lag": lag_json(&lag, &source),
         })
     };
     Ok(json!({ "indexes": versions.iter().map(index).collect::<Value>() }))

@@ -7,6 +7,7 @@ pub mod keys;
 pub mod sagas;
 pub mod session;
 pub mod shards;
+mod states;
 #[cfg(feature = "temporal")]
 pub mod workflow_events;
 

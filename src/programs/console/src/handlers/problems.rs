@@ -9,15 +9,15 @@ use crate::cluster::{CachedReport, ClusterSample, ShardsReport};
 use crate::handlers::consumers::{self, RECENT_LAG_S};
 use crate::handlers::indexes;
 use crate::handlers::sagas::NewestSagas;
+use crate::handlers::states::lag_of;
 use crate::request::ApiRequest;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::checks::{
-    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag,
-    MAX_PAUSED_SAGAS,
+    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, MAX_PAUSED_SAGAS,
 };
 use kvorum_client::sink::SinkReport;
 use kvorum_health::ProblemKind;
-use kvorum_member::measurements::{LagPoint, LagSource};
+use kvorum_member::measurements::LagSource;
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 
@@ -207,19 +207,6 @@ fn shards_have(ids: &[u64], what: &str) -> Option<String> {
         [] => None,
         [id] => Some(format!("Shard {id} has {what}.")),
         _ => Some(format!("{} shards have {what}.", ids.len())),
-    }
-}
-
-fn lag_of(last: Option<&LagPoint>) -> Lag {
-    let Some(point) = last else {
-        return Lag::default();
-    };
-    Lag {
-        lag_ms: point.lag_ms,
-        // `changes` is the number of unprocessed changes. It is NaN if that is unknown, and infinite if the changelog has
-        // already lost some of them.
-        has_changes: point.changes > 0.0,
-        is_truncated: point.changes.is_infinite(),
     }
 }
 

@@ -116,6 +116,7 @@ async function consumersAndIndexes(page) {
   await section("Consumers").click();
   await link("warehouse").click();
   await page.getByRole("img", { name: /^Unprocessed changes of warehouse.*now [1-9]/ }).waitFor();
+  await row("Consumers", "warehouse").getByText("ok", { exact: true }).waitFor();
   await checkAccessibility(page);
 
   await section("Indexes").click();

@@ -117,6 +117,7 @@ const STATES: Record<Exclude<Tone, "plain">, string[]> = {
     "stopped",
     "halted",
     "failed",
+    "failing",
     "terminated",
     "truncated",
     "timed out",

@@ -366,6 +366,8 @@ export interface LagPoint {
 
 export interface Consumer {
   name: string;
+  /** `ok`, `scanning`, `lagging`, `truncated`, `unknown`, or the state of its sink. */
+  state: string;
   ranges: { start: Key; end: Key | null }[];
   /** The consumer has acknowledged all changes up to this timestamp. */
   done_ts: number | null;

@@ -37,13 +37,9 @@ function keysOf({ ranges }: Consumer): string {
   return ranges.map(describe).join(", ") || "all";
 }
 
-function stateOf({ done_ts, lag, sink }: Consumer): string {
-  return lag.at(-1)?.is_truncated ? "truncated" : (sink?.state ?? (done_ts === null ? "scanning" : "ok"));
-}
-
 const COLUMNS: Column<Consumer>[] = [
   { title: "Consumer", cell: ({ name }) => <a href={link("consumers", { name })}>{name}</a> },
-  { title: "State", cell: (consumer) => <Badge state={stateOf(consumer)} /> },
+  { title: "State", cell: (consumer) => <Badge state={consumer.state} /> },
   { title: "Keys", kind: "wide", cell: (consumer) => <code class="preview">{keysOf(consumer)}</code> },
   {
     title: "Processed up to",
