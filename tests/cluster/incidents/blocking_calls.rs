@@ -279,7 +279,7 @@ async fn a_leader_whose_reads_hang_is_replaced_and_named_by_doctor() {
         wait_for_problem(&sick.cluster.nodes[leader], ProblemKind::SlowDisk).await;
         let (code, text) = command(healthy, &["doctor"]).await;
         assert!(
-            code == 1 && text.contains("a read from the store"),
+            code == 1 && text.contains("a read from the store") && !text.contains("start node"),
             "{code}: {text}"
         );
         let (code, text) = command(healthy, &["cluster", "drain", &(leader + 1).to_string()]).await;

@@ -11,7 +11,8 @@ use kvorum_types::{NodeId, ShardId};
 /// A node counts as stuck if one operation on its disk is this late.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
+/// The advice for shards without a leader or a majority.
+pub const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
                           majority is gone for good, run `kvorum cluster recover`";
 pub(crate) const WAIT_FIX: &str =
     "stop no other node until `kvorum status --watch` shows that this one is ready";
@@ -98,7 +99,8 @@ fn describe_shards(health: &MultiRaftHealth) -> Vec<Problem> {
 /// Returns the problem of a node that doesn't reply.
 pub fn node_down(node: NodeId) -> Problem {
     let fix = format!(
-        "start node {node} (`systemctl start kvorum`). If it is gone for good, run `kvorum cluster mark-lost {node}`"
+        "start node {node} (`systemctl start kvorum`). If it is running, check its disk, its log and the network. If it \
+         is gone for good, run `kvorum cluster mark-lost {node}`"
     );
     Problem::new(
         ProblemKind::NodeDown,

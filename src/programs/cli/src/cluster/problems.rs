@@ -56,8 +56,26 @@ pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<Repo
         }
     }
 
+    for (node, status) in nodes.iter().zip(statuses) {
+        if status.is_ok() {
+            advise_for_running_node(&mut problems, NodeId(node.id));
+        }
+    }
+
     problems.sort_by_key(|reported| reported.problem.is_warning);
     problems
+}
+
+/// Replaces the advice to start a node that others report as down, although it has replied to this command.
+fn advise_for_running_node(problems: &mut [ReportedProblem], node: NodeId) {
+    let down = problem_to_proto(node_down(node));
+    for ReportedProblem { problem, .. } in problems {
+        if problem.kind == down.kind && problem.message == down.message {
+            problem.fix = format!(
+                "node {node} is running. Fix the problems that it reports, or else check its disk and the network"
+            );
+        }
+    }
 }
 
 /// Records that `node` reports `problem`.
@@ -108,4 +126,30 @@ pub fn details(reported: &ReportedProblem) -> Text {
         text.push(format!("  runbook: {}", kind.runbook_url()));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::Error;
+
+    #[test]
+    fn only_a_node_that_does_not_reply_must_be_started() {
+        let nodes = [1, 3].map(|id| Node {
+            id,
+            ..Node::default()
+        });
+        let witness = GetStatusReply {
+            problems: vec![problem_to_proto(node_down(NodeId(3)))],
+            ..GetStatusReply::default()
+        };
+        let fixes = |status| -> Vec<String> {
+            let problems = of_nodes(&nodes, &[Ok(witness.clone()), status]);
+            problems.into_iter().map(|it| it.problem.fix).collect()
+        };
+        let silent = fixes(Err(Error::unavailable("no reply")));
+        assert_eq!(silent, [node_down(NodeId(3)).fix]);
+        let running = fixes(Ok(GetStatusReply::default()));
+        assert!(running[0].starts_with("node 3 is running"), "{running:?}");
+    }
 }

@@ -15,6 +15,7 @@ use kvorum_client::checks::{
 };
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
+use kvorum_server::QUORUM_FIX;
 use kvorum_types::{Error, ErrorKind, Result};
 
 const APPLICATIONS: &str = "consumers, indexes and sagas";
@@ -139,11 +140,10 @@ fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
         first.id,
         first.replicas
     );
-    let fix = "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
     Some(problems::own(Problem::new(
         ProblemKind::NoQuorum,
         message,
-        fix,
+        QUORUM_FIX,
     )))
 }
 

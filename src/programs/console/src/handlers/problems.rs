@@ -16,6 +16,7 @@ use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, MAX_PAUSED_SAGAS,
 };
 use kvorum_client::sink::SinkReport;
+use kvorum_control_plane::replica_problems::{QUORUM_FIX, node_down};
 use kvorum_health::ProblemKind;
 use kvorum_member::measurements::LagSource;
 use kvorum_protocol::v1;
@@ -31,7 +32,26 @@ pub struct ConsoleProblem {
     topic: &'static str,
     message: String,
     command: String,
+    /// What `kvorum doctor` advises, with commands in backticks. `None` if `command` is all there is to do.
+    fix: Option<String>,
     document: String,
+}
+
+impl ConsoleProblem {
+    fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self {
+            fix: Some(fix.into()),
+            ..self
+        }
+    }
+}
+
+fn sort_critical_first(problems: &mut [ConsoleProblem]) {
+    problems.sort_by_key(|problem| problem.severity != "critical");
+}
+
+fn runbook(name: &str) -> String {
+    format!("docs/runbooks/{name}.md")
 }
 
 impl From<FoundProblem> for ConsoleProblem {
@@ -59,6 +79,7 @@ fn warning(topic: &'static str, message: String, command: &str, document: &str) 
         topic,
         message,
         command: format!("kvorum {command}"),
+        fix: None,
         document: document.to_owned(),
     }
 }
@@ -86,7 +107,7 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
 
     if let Some(error) = &cached.error {
         let message = format!("The state of the shards can't be read: {}.", error.message);
-        problems.push(critical("shards", message, "status", HEALTH_CHECKS));
+        problems.push(critical("shards", message, "doctor", HEALTH_CHECKS));
     }
     if let Some(report) = &cached.report {
         problems.extend(of_shards(
@@ -95,18 +116,17 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedReport) -> Vec<ConsoleP
         ));
     }
 
-    problems.sort_by_key(|problem| problem.severity != "critical");
+    sort_critical_first(&mut problems);
     problems
 }
 
 fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
     let mut problems = Vec::new();
     for node in sample.unreachable() {
-        let message = format!(
-            "Node {} at {} is unreachable. Restart or replace it.",
-            node.id, node.grpc_addr
-        );
-        problems.push(critical("nodes", message, "cluster nodes", REPLACE_NODE));
+        let message = format!("Node {} at {} is unreachable.", node.id, node.grpc_addr);
+        let down = node_down(node.id);
+        let document = runbook(down.kind.runbook());
+        problems.push(critical("nodes", message, "doctor", &document).with_fix(down.fix));
     }
 
     for (node, reply) in &sample.nodes {
@@ -116,7 +136,7 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
             if problem.kind == ProblemKind::NodeDown.name() {
                 continue;
             }
-            let document = format!("docs/runbooks/{}.md", problem.runbook);
+            let document = runbook(&problem.runbook);
             if problem.is_warning {
                 let message = format!("Node {}: {}.", node.id, problem.message);
                 problems.push(warning("nodes", message, "doctor", &document));
@@ -182,21 +202,23 @@ fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleP
         }
     }
 
+    let no_quorum = |message| {
+        let document = runbook(ProblemKind::NoQuorum.runbook());
+        critical("shards", message, "doctor", &document).with_fix(QUORUM_FIX)
+    };
     let mut problems = Vec::new();
-    if let Some(message) = shards_have(&without_majority, "no majority of reachable replicas") {
-        problems.push(critical("shards", message, "status", REPLACE_NODE));
-    }
-    if let Some(message) = shards_have(&without_leader, "no leader") {
-        problems.push(critical("shards", message, "status", HEALTH_CHECKS));
-    }
+    problems
+        .extend(shards_have(&without_majority, "no majority of reachable replicas").map(no_quorum));
+    problems.extend(shards_have(&without_leader, "no leader").map(no_quorum));
     if let Some(message) = shards_have(&with_stopped, "a replica that has stopped after a fault") {
-        problems.push(critical("shards", message, "status", HEALTH_CHECKS));
+        let document = runbook(ProblemKind::ReplicaStopped.runbook());
+        problems.push(critical("shards", message, "doctor", &document));
     }
     if let Some(message) = shards_have(&with_unreachable, "a replica on an unreachable node") {
-        problems.push(warning("shards", message, "status --watch", REPLACE_NODE));
+        problems.push(warning("shards", message, "doctor", REPLACE_NODE));
     }
     if let Some(message) = shards_have(&with_lagging, "a replica that lags behind its leader") {
-        problems.push(warning("shards", message, "status", HEALTH_CHECKS));
+        problems.push(warning("shards", message, "status --watch", HEALTH_CHECKS));
     }
     problems
 }
@@ -210,7 +232,7 @@ fn shards_have(ids: &[u64], what: &str) -> Option<String> {
     }
 }
 
-/// Returns the problems of the consumers, indexes and sagas that the caller may read.
+/// Returns the problems of the consumers, indexes and sagas that the caller may read, the critical ones first.
 pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     let permissions = &request.caller.user.permissions;
     let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
@@ -257,10 +279,11 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
         };
     }
 
-    let problems: Vec<ConsoleProblem> = checks::of_applications(&facts)
+    let mut problems: Vec<ConsoleProblem> = checks::of_applications(&facts)
         .into_iter()
         .map(ConsoleProblem::from)
         .collect();
+    sort_critical_first(&mut problems);
     Ok(json!({ "problems": problems }))
 }
 

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { mkdtempSync, readdirSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import {
   checkAccessibility,
   checkedPages,
@@ -37,6 +37,20 @@ async function overview(page) {
   rmSync(backups, { recursive: true });
   await text(/Age of last backup\s*\d/).waitFor();
   await checkAccessibility(page);
+}
+
+/** The problems of applications come from another endpoint than the warnings about the cluster. */
+async function criticalProblemsFirst(page) {
+  const { text } = controls(page);
+  const halt = ["--kind=value", "--prefix=customer/", "--on=$.city", "--on-error=halt"];
+  kvorum("index", "create", "strict", ...halt);
+  while (!kvorum("index", "list").includes("halted")) await sleep(200);
+  await page.reload();
+  await text("index strict has halted").waitFor();
+  await text("Changes of replicas are paused").waitFor();
+  const severities = await page.locator(".problems .badge").allInnerTexts();
+  assert.deepEqual(severities, severities.toSorted());
+  kvorum("index", "drop", "strict");
 }
 
 async function keyboardAndTheme(page) {
@@ -289,6 +303,10 @@ async function failedNode(page) {
   const { row, section, text } = controls(page);
   console.log(`the overview has shown the killed node after ${await killNode(page)} ms`);
   await text("shards have a replica on an unreachable node").waitFor();
+  const doctor = spawnSync(process.env.KVORUM_BIN, ["--output=json", "doctor"], { encoding: "utf8" });
+  const { fix } = JSON.parse(doctor.stdout).problems.find(({ kind }) => kind === "node_down");
+  assert.match(fix, /kvorum cluster mark-lost \d/);
+  await text(fix.replaceAll("`", "")).waitFor();
   await text(/is not safe to stop: shard \d+ needs 2/).waitFor();
   await checkAccessibility(page);
   await section("Shards").click();
@@ -297,7 +315,16 @@ async function failedNode(page) {
 }
 
 await withPage(async (page) => {
-  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failingSink, searchAndExpiry];
+  const steps = [
+    overview,
+    criticalProblemsFirst,
+    keyboardAndTheme,
+    shards,
+    data,
+    consumersAndIndexes,
+    failingSink,
+    searchAndExpiry,
+  ];
   for (const step of [
     ...steps,
     failedSaga,

@@ -276,8 +276,10 @@ export interface Problem {
   severity: "critical" | "warning";
   topic: "nodes" | "shards" | "consumers" | "indexes" | "sagas";
   message: string;
-  /** A command that shows more. */
+  /** A command that fixes the problem, or shows how to. */
   command: string;
+  /** The advice of `kvorum doctor`, with commands in backticks, if it is more than `command`. */
+  fix: string | null;
   /** A section of kvorum's documentation. */
   document: string;
 }

@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import { call } from "../api";
 import { Chart } from "../chart";
 import { Alert, Badge, Card, type Column, Facts, Page, Show, Table } from "../components";
-import { bytes, count, duration, plural } from "../format";
+import { bytes, count, duration, plural, sentence } from "../format";
 import { extendHistory, link, missingSeconds, useData } from "../hooks";
 import type { ClusterNode, Overview, Problem } from "../schema";
 
@@ -86,13 +86,23 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
   { title: "Version", cell: (node) => node.version },
 ];
 
-function ProblemItem({ problem: { severity, topic, message, command, document } }: { problem: Problem }) {
+/** Shows advice whose commands are in backticks. */
+function Fix({ text }: { text: string }) {
+  const parts = sentence(text).split("`");
+  return <p>{parts.map((part, position) => (position % 2 ? <code>{part}</code> : part))}</p>;
+}
+
+function ProblemItem({ problem }: { problem: Problem }) {
+  const { severity, topic, message, command, fix, document } = problem;
   return (
     <li>
       <Badge state={severity} />
-      <span class="message">{message}</span>
+      <div class="message">
+        {message}
+        {fix && <Fix text={fix} />}
+      </div>
       <span class="buttons">
-        <code>{command}</code>
+        {!fix && <code>{command}</code>}
         {topic !== "nodes" && (
           <a href={link(topic, { status: topic === "sagas" ? "paused" : null })}>Show {topic}</a>
         )}
@@ -154,6 +164,7 @@ export function OverviewPage() {
   const loaded = useData(loadOverview, [], POLL_MS);
   const applications = useData((signal) => call("GET problems", {}, signal), [], APPLICATIONS_POLL_MS);
   const problems = [...(loaded.data?.problems ?? []), ...(applications.data?.problems ?? [])];
+  problems.sort((a, b) => Number(b.severity === "critical") - Number(a.severity === "critical"));
   const noProblems = applications.data ? "Nothing needs attention." : "Nodes and shards are healthy.";
   return (
     <Page title="Overview">
