@@ -3,7 +3,7 @@
 //! Nothing is collected unless a request needs it. The state of the shards comes from the report that the placement
 //! driver makes anyway, every 2 to 8 seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +74,12 @@ impl ShardsReport {
     pub fn has_stopped(&self, shard: &v1::PlacedShard, node: u64) -> bool {
         self.replica(node, shard.id)
             .is_some_and(|replica| replica.fault.is_some())
+    }
+
+    /// Returns whether more than half of a shard's voters are running on reachable nodes.
+    pub fn has_majority(&self, shard: &v1::PlacedShard, unreachable: &BTreeSet<u64>) -> bool {
+        let works = |node: &&u64| !unreachable.contains(node) && !self.has_stopped(shard, **node);
+        2 * shard.voters.iter().filter(works).count() > shard.voters.len()
     }
 
     /// Returns the number of log entries by which a replica is behind its leader, or 0 if it keeps up.

@@ -176,17 +176,13 @@ fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleP
         let voters = &shard.voters;
 
         // Without a majority, a missing leader and unreachable replicas are not worth mentioning.
-        let down = voters
-            .iter()
-            .filter(|node| unreachable.contains(node))
-            .count();
-        if 2 * down >= voters.len() {
+        if !report.has_majority(shard, unreachable) {
             without_majority.push(shard.id);
         } else {
             if shard.leader == 0 {
                 without_leader.push(shard.id);
             }
-            if down > 0 {
+            if voters.iter().any(|node| unreachable.contains(node)) {
                 with_unreachable.push(shard.id);
             }
         }
@@ -208,7 +204,7 @@ fn of_shards(report: &ShardsReport, unreachable: &BTreeSet<u64>) -> Vec<ConsoleP
     };
     let mut problems = Vec::new();
     problems
-        .extend(shards_have(&without_majority, "no majority of reachable replicas").map(no_quorum));
+        .extend(shards_have(&without_majority, "no majority of working replicas").map(no_quorum));
     problems.extend(shards_have(&without_leader, "no leader").map(no_quorum));
     if let Some(message) = shards_have(&with_stopped, "a replica that has stopped after a fault") {
         let document = runbook(ProblemKind::ReplicaStopped.runbook());
@@ -338,10 +334,10 @@ mod tests {
             .map(|problem| problem.message)
             .collect();
         let expected = [
-            "Shard 2 has no majority of reachable replicas.",
+            "2 shards have no majority of working replicas.",
             "Shard 3 has no leader.",
             "Shard 4 has a replica that has stopped after a fault.",
-            "2 shards have a replica on an unreachable node.",
+            "Shard 3 has a replica on an unreachable node.",
             "Shard 1 has a replica that lags behind its leader.",
         ];
         assert_eq!(messages, expected);

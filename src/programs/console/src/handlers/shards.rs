@@ -1,11 +1,12 @@
 //! The shards with their replicas, and the decisions of the placement driver.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::ShardsReport;
+use crate::cluster::{RECENT_S, ShardsReport};
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty, non_zero};
 use kvorum_member::access::filter_placed_shards;
@@ -21,6 +22,7 @@ const AGE_PER_SHARD: Duration = Duration::from_millis(4);
 #[derive(Serialize)]
 pub struct ShardsBody {
     surveyed_unix_ms: u64,
+    survey_error: Option<String>,
     nodes: Vec<u64>,
     shards: Vec<ShardBody>,
     events: Value,
@@ -32,6 +34,7 @@ struct ShardBody {
     keyspace: &'static str,
     start: String,
     leader: Option<u64>,
+    has_majority: bool,
     replicas: Vec<ReplicaBody>,
     size_bytes: u64,
     requests_per_s: Option<u64>,
@@ -46,17 +49,34 @@ struct ReplicaBody {
     lag_entries: u64,
 }
 
-/// Returns `None` if the caller already has the latest report.
+/// Returns `None` if the caller already has the latest report, and that report is still accurate.
+///
+/// There are no new reports while the system shard lacks a majority. The reply then combines the last report with the
+/// nodes that are unreachable now.
 pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
-    let cached = request.cluster.report(TIMEOUT, AGE_PER_SHARD).await;
-    if let Some(error) = cached.error {
-        return Err(error);
-    }
-    let report = cached.report.ok_or_else(|| {
-        Error::unavailable("the leader of the system shard has not replied yet: retry")
-    })?;
-    if report.unix_ms == known_unix_ms {
+    let cluster = &request.cluster;
+    let (sample, cached) = tokio::join!(
+        cluster.traffic(RECENT_S),
+        cluster.report(TIMEOUT, AGE_PER_SHARD)
+    );
+    let Some(report) = cached.report else {
+        return Err(cached.error.unwrap_or_else(|| {
+            Error::unavailable("the leader of the system shard has not replied yet: retry")
+        }));
+    };
+
+    let reported_down: BTreeSet<u64> = report
+        .placement
+        .nodes
+        .iter()
+        .filter(|placed| placed.down_ms.is_some())
+        .filter_map(|placed| Some(placed.node.as_ref()?.id))
+        .collect();
+    let mut unreachable = reported_down.clone();
+    unreachable.extend(sample?.unreachable().map(|node| node.id.0));
+    let is_accurate = cached.error.is_none() && unreachable == reported_down;
+    if is_accurate && report.unix_ms == known_unix_ms {
         return Ok(None);
     }
 
@@ -70,6 +90,7 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     };
     Ok(Some(ShardsBody {
         surveyed_unix_ms: report.unix_ms,
+        survey_error: cached.error.map(|error| error.message),
         nodes: placement
             .nodes
             .iter()
@@ -77,17 +98,21 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
             .collect(),
         shards: shards
             .iter()
-            .map(|shard| shard_body(&report, shard))
+            .map(|shard| shard_body(&report, shard, &unreachable))
             .collect(),
         events: placement.events.iter().rev().map(event).collect(),
     }))
 }
 
-fn shard_body(report: &ShardsReport, shard: &v1::PlacedShard) -> ShardBody {
+fn shard_body(
+    report: &ShardsReport,
+    shard: &v1::PlacedShard,
+    unreachable: &BTreeSet<u64>,
+) -> ShardBody {
     let replica = |&node: &u64| {
         let lag_entries = report.lag_entries(shard, node);
-        let state = match report.node(node) {
-            Some(placed) if placed.down_ms.is_some() => "unreachable",
+        let state = match node {
+            _ if unreachable.contains(&node) => "unreachable",
             _ if report.has_stopped(shard, node) => "stopped",
             _ if shard.learners.contains(&node) => "joining",
             _ if lag_entries > 0 => "lagging",
@@ -100,11 +125,14 @@ fn shard_body(report: &ShardsReport, shard: &v1::PlacedShard) -> ShardBody {
         }
     };
     let (keyspace, start) = split_keyspace(&shard.start);
+    let has_majority = report.has_majority(shard, unreachable);
+    let has_leader = has_majority && !unreachable.contains(&shard.leader);
     ShardBody {
         id: shard.id,
         keyspace,
         start,
-        leader: non_zero(shard.leader),
+        leader: non_zero(shard.leader).filter(|_| has_leader),
+        has_majority,
         replicas: shard
             .voters
             .iter()

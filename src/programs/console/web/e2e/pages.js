@@ -314,6 +314,19 @@ async function failedNode(page) {
   await checkAccessibility(page);
 }
 
+async function lostMajority(page) {
+  const { row, text } = controls(page);
+  process.kill(nodes[1].pid, "SIGKILL");
+  await row("Shards", "(system)").locator(".badge.bad", { hasText: "no majority" }).waitFor();
+  await text("may be out of date").waitFor();
+  await page.goto("/#/overview");
+  await page
+    .getByRole("listitem")
+    .filter({ hasText: "no majority" })
+    .getByText("kvorum cluster recover")
+    .waitFor();
+}
+
 await withPage(async (page) => {
   const steps = [
     overview,
@@ -333,6 +346,7 @@ await withPage(async (page) => {
     workflows,
     hiddenPage,
     failedNode,
+    lostMajority,
   ]) {
     await step(page);
     console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);

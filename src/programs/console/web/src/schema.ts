@@ -286,6 +286,8 @@ export interface Problem {
 
 export interface Shards {
   surveyed_unix_ms: number;
+  /** Why there is no newer survey. Only the reachability of the nodes is then up to date. */
+  survey_error: string | null;
   nodes: number[];
   /** In key order. Each shard ends where the next one starts. */
   shards: Shard[];
@@ -299,6 +301,8 @@ export interface Shard {
   keyspace: "system" | "keys" | "indexes" | "sagas" | "internal";
   start: Key;
   leader: number | null;
+  /** Whether more than half of the voting replicas work. Otherwise, the shard is unavailable. */
+  has_majority: boolean;
   replicas: Replica[];
   size_bytes: number;
   requests_per_s: number | null;

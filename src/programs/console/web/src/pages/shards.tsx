@@ -3,7 +3,7 @@
 import { useMemo, useState } from "preact/hooks";
 import { call } from "../api";
 import { PALETTE } from "../chart";
-import { Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
+import { Alert, Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
 import { bytes, count, plural, time } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Replica, Shard, Shards } from "../schema";
@@ -17,12 +17,19 @@ async function loadShards(signal: AbortSignal, previous?: Shards): Promise<Shard
 }
 
 function stateOf(shard: Shard): string {
+  if (!shard.has_majority) return "no majority";
   if (shard.leader === null) return "no leader";
   const unhealthy = shard.replicas.find(({ state }) => state !== "ok" && state !== "joining");
   return shard.is_changing ? "changing" : unhealthy || shard.error ? "degraded" : "ok";
 }
 
-const STATE_TONES = { ok: "good", changing: "busy", degraded: "warn", "no leader": "bad" } as const;
+const STATE_TONES = {
+  ok: "good",
+  changing: "busy",
+  degraded: "warn",
+  "no leader": "bad",
+  "no majority": "bad",
+} as const;
 const toneOfShard = (shard: Shard) => STATE_TONES[stateOf(shard) as keyof typeof STATE_TONES];
 
 function startOf({ keyspace, start }: Shard): string {
@@ -189,6 +196,11 @@ export function ShardsPage({ query }: { query: Route["query"] }) {
       <Show loaded={useData(loadShards, [], POLL_MS)}>
         {(data) => (
           <>
+            <Alert
+              message={
+                data.survey_error && `Leaders, sizes and loads may be out of date: ${data.survey_error}`
+              }
+            />
             <Card title="Keyspace" aside={`As of ${time(data.surveyed_unix_ms)}`}>
               <Keyspace data={data} />
             </Card>
