@@ -18,6 +18,7 @@ mod collection;
 mod commands;
 mod corrections;
 mod departures;
+mod new_shards;
 
 use std::sync::Arc;
 
@@ -32,12 +33,14 @@ use collection::{CachedReport, LastContacts};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_member::member::Member;
 use kvorum_member::system_records::SystemRecords;
+use kvorum_multiraft::LeaderToken;
 use kvorum_placement::{self as placement, ClusterView};
 use kvorum_platform::AlignedTimer;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result, ShardId, Timestamp};
+use new_shards::NewShards;
 
 /// How often the driver collects the state of the cluster, and decides what to change.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -58,6 +61,7 @@ pub struct PlacementDriver {
     rows: InternalRows,
     created: Instant,
     contacts: Mutex<LastContacts>,
+    new_shards: Mutex<NewShards<Option<LeaderToken>>>,
     record: SystemCache<Option<PlacementRecord>>,
     version: SystemCache<ClusterVersion>,
     last_report: Mutex<Option<Arc<CachedReport>>>,
@@ -76,6 +80,7 @@ impl PlacementDriver {
             rows,
             created: Instant::now(),
             contacts: Mutex::new(LastContacts::new(None)),
+            new_shards: Mutex::new(NewShards::new()),
             record: SystemCache::default(),
             version: SystemCache::default(),
             last_report: Mutex::default(),

@@ -49,6 +49,15 @@ impl PlacementEvent {
             reason,
         }
     }
+
+    pub fn of_new_shard(ts: Timestamp, shard: ShardId) -> Self {
+        Self {
+            ts,
+            shard,
+            action: "create the shard".to_owned(),
+            reason: "a split has completed".to_owned(),
+        }
+    }
 }
 
 impl PlacementRecord {
@@ -89,6 +98,11 @@ impl PlacementRecord {
         if last.is_some_and(|last| last.action == event.action && is_recent(last)) {
             return;
         }
+        self.push_event(event);
+    }
+
+    /// Adds an event, even if it equals the previous one.
+    pub fn push_event(&mut self, event: PlacementEvent) {
         self.events.push_back(event);
         while self.events.len() > MAX_EVENTS {
             self.events.pop_front();

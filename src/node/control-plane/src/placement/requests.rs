@@ -176,7 +176,7 @@ async fn send_and_record(
     if !dry_run {
         round.send_command(cluster_report, command).await?;
         let update = |mut record: PlacementRecord, ts| {
-            record.add_event(PlacementEvent {
+            record.push_event(PlacementEvent {
                 ts,
                 shard,
                 action: action.clone(),

@@ -83,6 +83,17 @@ async function shards(page) {
   await row("Shards", "customer/050").waitFor({ state: "detached" });
 }
 
+/** Descending keys split the same shard again and again. */
+async function repeatedSplits(page) {
+  const { button, row } = controls(page);
+  await page.goto("/#/shards");
+  const keys = Array.from({ length: 11 }, (_, number) => `customer/${199 - number}`);
+  for (const key of keys) await splitAt(key);
+  await button(/^Show all/).click();
+  for (const key of keys) await row("Decisions", key).getByText("a split has completed").waitFor();
+  assert.equal(await row("Decisions", "split the shard in two").count(), keys.length + 1);
+}
+
 async function data(page) {
   const { button, field, group, link, row, section, text } = controls(page);
   await section("Data").click();
@@ -340,6 +351,7 @@ await withPage(async (page) => {
   ];
   for (const step of [
     ...steps,
+    repeatedSplits,
     failedSaga,
     resolvedSaga,
     otherSagaActions,

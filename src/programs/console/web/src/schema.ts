@@ -291,7 +291,7 @@ export interface Shards {
   nodes: number[];
   /** In key order. Each shard ends where the next one starts. */
   shards: Shard[];
-  /** The recent decisions of the placement driver, newest first. */
+  /** The recent decisions of the placement driver and the completed splits, newest first. */
   events: { unix_ms: number; shard: number; action: string; reason: string }[];
 }
 

@@ -90,6 +90,8 @@ impl DriverRound<'_> {
             .lock()
             .leaderless
             .mark_stalled(&mut shards, Instant::now());
+        let ids = shards.iter().map(|shard| shard.id);
+        self.driver.new_shards.lock().note_report(term, ids);
 
         let view = ClusterView {
             nodes: view_nodes,

@@ -102,18 +102,22 @@ impl DriverRound<'_> {
         kvorum_platform::reached("move_stored");
     }
 
-    /// Records the decisions and the [`Departures`] in one write.
+    /// Records the new shards, the decisions and the [`Departures`] in one write.
     async fn update_record(
         &self,
         cluster_report: &ClusterReport,
         decisions: &[PlacementDecision],
     ) -> Result<()> {
         let departures = Departures::find(cluster_report);
-        if decisions.is_empty() && departures.is_empty() {
+        let new_shards = self.driver.new_shards.lock().unrecorded.clone();
+        if decisions.is_empty() && departures.is_empty() && new_shards.is_empty() {
             return Ok(());
         }
 
         let update = |mut record: PlacementRecord, now| {
+            for shard in &new_shards {
+                record.add_event(PlacementEvent::of_new_shard(now, *shard));
+            }
             for decision in decisions {
                 record.add_event(PlacementEvent::new(now, decision));
             }
@@ -121,6 +125,11 @@ impl DriverRound<'_> {
             Ok(record)
         };
         let record = self.change_record(&update).await?;
+        self.driver
+            .new_shards
+            .lock()
+            .unrecorded
+            .retain(|shard| !new_shards.contains(shard));
 
         self.notify_removed(&departures, &record).await;
         self.unregister_removed(&record).await

@@ -180,15 +180,32 @@ function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] 
   );
 }
 
-const EVENT_COLUMNS: Column<Shards["events"][number]>[] = [
-  { title: "Time", cell: (event) => time(event.unix_ms) },
-  {
-    title: "Shard",
-    cell: (event) => <a href={link("shards", { id: event.shard })}>Shard {event.shard}</a>,
-  },
-  { title: "Action", cell: (event) => event.action },
-  { title: "Reason", kind: "wide", cell: (event) => event.reason },
-];
+function Events({ data: { events, shards } }: { data: Shards }) {
+  const [showsAll, setShowsAll] = useState(false);
+  const starts = new Map(shards.map((shard) => [shard.id, startOf(shard)]));
+  const columns: Column<Shards["events"][number]>[] = [
+    { title: "Time", cell: (event) => time(event.unix_ms) },
+    {
+      title: "Shard",
+      cell: (event) => <a href={link("shards", { id: event.shard })}>Shard {event.shard}</a>,
+    },
+    { title: "Starts at", cell: (event) => <code class="key">{starts.get(event.shard) ?? "–"}</code> },
+    { title: "Action", cell: (event) => event.action },
+    { title: "Reason", kind: "wide", cell: (event) => event.reason },
+  ];
+  const rows = showsAll ? events : events.slice(0, SHOWN_EVENTS);
+  const showAll = <button onClick={() => setShowsAll(true)}>Show all {count(events.length)}</button>;
+  return (
+    <Card title="Splits, merges and moves" aside={rows.length < events.length && showAll}>
+      <Table
+        label="Decisions"
+        columns={columns}
+        rows={rows}
+        empty="No shard has been split, merged or moved yet."
+      />
+    </Card>
+  );
+}
 
 export function ShardsPage({ query }: { query: Route["query"] }) {
   return (
@@ -205,14 +222,7 @@ export function ShardsPage({ query }: { query: Route["query"] }) {
               <Keyspace data={data} />
             </Card>
             <ShardTable shards={data.shards} query={query} />
-            <Card title="Splits, merges and moves">
-              <Table
-                label="Decisions"
-                columns={EVENT_COLUMNS}
-                rows={data.events.slice(0, SHOWN_EVENTS)}
-                empty="No shard has been split, merged or moved yet."
-              />
-            </Card>
+            <Events data={data} />
           </>
         )}
       </Show>
