@@ -140,10 +140,10 @@ export async function logIn(page, user, password = process.env.CONSOLE_PASSWORD)
 /** The pages whose layout has been checked. */
 export const checkedPages = new Set();
 
-/** Runs in the browser. Returns the tables that scroll, and the cells that overflow, also with very long names in them. */
+/** Runs in the browser. Returns the tables that scroll, and the cells and keys that overflow, also with very long names in them. */
 function findCutOffTables() {
   const overflowing = (box) =>
-    [box, ...box.querySelectorAll("th, td")]
+    [box, ...box.querySelectorAll("th, td, td .key")]
       .filter((part) => part.scrollWidth > part.clientWidth + 1)
       .map((part) => `${box.ariaLabel}: ${part.textContent.slice(0, 40)}`);
   return [...document.querySelectorAll(".scroll")].flatMap((box) => {

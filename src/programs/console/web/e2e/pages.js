@@ -136,6 +136,15 @@ async function data(page) {
   await text("The key doesn't exist").waitFor();
 }
 
+async function longKeys(page) {
+  const { link } = controls(page);
+  const keys = [1, 2].map((number) => `long/${"0123456789".repeat(15)}-${number}`);
+  for (const key of keys) kvorum("put", key, "value");
+  await page.goto("/#/data?prefix=long/");
+  for (const key of keys) assert(await link(key).evaluate((shown) => shown.scrollWidth <= shown.clientWidth));
+  await checkAccessibility(page);
+}
+
 async function consumersAndIndexes(page) {
   const { button, field, group, link, row, section, text } = controls(page);
   await section("Consumers").click();
@@ -352,6 +361,7 @@ await withPage(async (page) => {
   for (const step of [
     ...steps,
     repeatedSplits,
+    longKeys,
     failedSaga,
     resolvedSaga,
     otherSagaActions,

@@ -40,7 +40,7 @@ function keysOf({ ranges }: Consumer): string {
 const COLUMNS: Column<Consumer>[] = [
   { title: "Consumer", cell: ({ name }) => <a href={link("consumers", { name })}>{name}</a> },
   { title: "State", cell: (consumer) => <Badge state={consumer.state} /> },
-  { title: "Keys", kind: "wide", cell: (consumer) => <code class="preview">{keysOf(consumer)}</code> },
+  { title: "Keys", kind: "wide", cell: (consumer) => <code class="key">{keysOf(consumer)}</code> },
   {
     title: "Processed up to",
     cell: ({ done_ts }) => (done_ts === null ? "–" : time(timestampToUnixMs(done_ts))),

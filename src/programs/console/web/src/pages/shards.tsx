@@ -113,7 +113,7 @@ function ReplicaBadge({ replica: { node, state, lag_entries } }: { replica: Repl
 
 const SHARD_COLUMNS: Column<Shard>[] = [
   { title: "Shard", cell: (shard) => <strong>{shard.id}</strong> },
-  { title: "Starts at", kind: "wide", cell: (shard) => <code class="preview">{startOf(shard)}</code> },
+  { title: "Starts at", kind: "wide", cell: (shard) => <code class="key">{startOf(shard)}</code> },
   {
     title: "State",
     cell: (shard) => (
