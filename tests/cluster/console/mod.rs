@@ -17,7 +17,7 @@ use shop::Shop;
 
 const ZONES: [&str; 3] = ["eu-north", "eu-west", "eu-central"];
 
-/// Starts three nodes in different zones, and a workflow.
+/// Starts three nodes in different zones, and two workflows.
 async fn start_cluster(shards: u32) -> Cluster {
     let machine = share_machine().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -29,13 +29,12 @@ async fn start_cluster(shards: u32) -> Cluster {
     }
     let cluster = Cluster::bootstrap(nodes.into(), dir, machine, shards).await;
     let dialer = GrpcDialer::new(None, None).expect("no files are needed");
-    workflows::start_subscription(
-        &dialer
-            .connect(&cluster.nodes[0].temporal, TIMEOUT)
-            .await
-            .expect("connected"),
-    )
-    .await;
+    let channel = dialer
+        .connect(&cluster.nodes[0].temporal, TIMEOUT)
+        .await
+        .expect("connected");
+    workflows::start_subscription(&channel).await;
+    workflows::start_failing_report(&channel).await;
     cluster
 }
 

@@ -134,3 +134,26 @@ pub async fn start_subscription(channel: &AuthenticatedChannel) {
         request!(RespondActivityTaskFailedRequest, task_token: token, failure: Some(failure));
     call::<()>(channel, "RespondActivityTaskFailed", fail).await;
 }
+
+/// Starts the workflow `report-7`, and fails its first five workflow tasks.
+pub async fn start_failing_report(channel: &AuthenticatedChannel) {
+    let start = request!(
+        StartWorkflowExecutionRequest,
+        workflow_id: "report-7".into(),
+        workflow_type: Some(WorkflowType { name: "Report".into() }),
+        task_queue: normal_queue("reports"),
+        request_id: "first".into()
+    );
+    call::<()>(channel, "StartWorkflowExecution", start).await;
+    for _ in 0..5 {
+        let poll = request!(PollWorkflowTaskQueueRequest, task_queue: normal_queue("reports"));
+        let task: service::PollWorkflowTaskQueueResponse =
+            call(channel, "PollWorkflowTaskQueue", poll).await;
+        let failure = Failure {
+            message: "division by zero".into(),
+            ..Failure::default()
+        };
+        let fail = request!(RespondWorkflowTaskFailedRequest, task_token: task.task_token, failure: Some(failure));
+        call::<()>(channel, "RespondWorkflowTaskFailed", fail).await;
+    }
+}

@@ -18,6 +18,8 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 const PAGE_EVENTS: i32 = 500;
 const MAX_NAMESPACES: i32 = 100;
+/// The search attribute of a run whose last five workflow tasks have failed or timed out.
+const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
 
 /// Calls the method `name` of Temporal's API as the user of the request.
 async fn call<R: Message + Default>(
@@ -64,11 +66,15 @@ fn page_json(token: &[u8]) -> Option<String> {
 fn summary_json(info: &WorkflowExecutionInfo) -> Value {
     let run = info.execution.clone().unwrap_or_default();
     let parent = info.parent_execution.as_ref();
+    let attributes = info.search_attributes.as_ref();
+    let has_problems =
+        attributes.is_some_and(|all| all.indexed_fields.contains_key(REPORTED_PROBLEMS));
     json!({
         "id": run.workflow_id,
         "run": run.run_id,
         "type": info.r#type.as_ref().map_or("", |kind| &kind.name),
         "status": readable(info.status().as_str_name(), "WORKFLOW_EXECUTION_STATUS_"),
+        "is_failing": has_problems && info.status() == WorkflowExecutionStatus::Running,
         "task_queue": info.task_queue,
         "started_unix_ms": unix_ms(&info.start_time),
         "closed_unix_ms": non_zero(unix_ms(&info.close_time)),
@@ -157,6 +163,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         "workflow": summary_json(&info),
         "now_unix_ms": kvorum_member::measurements::now_unix_ms(),
         "pending_activities": described.pending_activities.iter().map(pending_json).collect::<Value>(),
+        "task_attempt": described.pending_workflow_task.filter(|_| is_open).map(|task| task.attempt),
         "event_count": info.history_length,
         "events": page.history.iter().flat_map(|history| &history.events).map(event_json).collect::<Value>(),
         "next_page": page_json(&page.next_page_token),

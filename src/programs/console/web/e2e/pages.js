@@ -302,6 +302,15 @@ async function workflows(page) {
   await button("Terminate").waitFor({ state: "detached" });
 }
 
+async function failingWorkflow(page) {
+  const { link, row, section, text } = controls(page);
+  await section("Workflows").click();
+  await row("Workflows", "report-7").getByText("running, but failing").waitFor();
+  await link("report-7").click();
+  await text("5 attempts of its task failed: division by zero").waitFor();
+  await text("running, but failing").waitFor();
+}
+
 async function hiddenPage(page) {
   const { heading, section } = controls(page);
   await section("Overview").click();
@@ -366,6 +375,7 @@ await withPage(async (page) => {
     resolvedSaga,
     otherSagaActions,
     workflows,
+    failingWorkflow,
     hiddenPage,
     failedNode,
     lostMajority,

@@ -516,6 +516,8 @@ export interface Workflow {
   run: string;
   type: string;
   status: string;
+  /** Whether the run is open, and its last five workflow tasks have failed or timed out. */
+  is_failing: boolean;
   task_queue: string;
   started_unix_ms: number;
   closed_unix_ms: number | null;
@@ -551,6 +553,8 @@ export interface WorkflowDetails {
   workflow: Workflow;
   now_unix_ms: number;
   pending_activities: { id: string; state: string; attempt: number; error: string | null }[];
+  /** The attempt of the pending workflow task. Above 1, the previous attempts have failed or timed out. */
+  task_attempt: number | null;
   /** The length of the whole history. */
   event_count: number;
   events: WorkflowEvent[];

@@ -6,6 +6,7 @@ import { count, plural, preciseTime, sentence } from "../format";
 import { type Route, link, useAction, useData } from "../hooks";
 import type { Payload, Session, WorkflowAction, WorkflowDetails, WorkflowEvent } from "../schema";
 import { Actions, Timeline, type TimelineRow } from "../timeline";
+import { Status } from "./workflows";
 
 const POLL_MS = 3000;
 /** Of a longer history, only the beginning is shown. */
@@ -120,6 +121,17 @@ const HISTORY_COLUMNS: Column<WorkflowEvent>[] = [
   },
 ];
 
+/** Describes the failure of the run's workflow tasks, if they fail. The history has only the first of several failures. */
+function taskFailure({ workflow, task_attempt, events, event_count }: WorkflowDetails): string | undefined {
+  const failures = (task_attempt ?? 1) - 1;
+  if (failures === 0 && !workflow.is_failing) return undefined;
+  const recorded = events.filter(({ event }) => /^workflow task (failed|timed out)$/.test(event)).at(-1);
+  const cause = events.length >= event_count && recorded && (recorded.error || recorded.event);
+  const attempts = failures > 0 ? plural(failures, "attempt") : "Several attempts";
+  const summary = `The workflow makes no progress. ${attempts} of its task failed`;
+  return cause ? `${summary}: ${cause}` : summary;
+}
+
 function Details({ namespace, details }: { namespace: string; details: WorkflowDetails }) {
   const { workflow, events, event_count } = details;
   const endMs = workflow.closed_unix_ms ?? details.now_unix_ms;
@@ -128,9 +140,10 @@ function Details({ namespace, details }: { namespace: string; details: WorkflowD
     .filter(({ event }) => KINDS[event])
     .map((first) => rowOf(first, related(first), details, endMs));
   const last = events.at(-1);
-  const problem = last?.event.startsWith("workflow") && last.error;
+  const failure = taskFailure(details);
+  const problem = failure ?? (last?.event.startsWith("workflow") && last.error);
   const facts = {
-    Status: <Badge state={workflow.status} />,
+    Status: <Status status={workflow.status} isFailing={failure !== undefined} />,
     Type: workflow.type,
     "Task queue": workflow.task_queue,
     Started: preciseTime(workflow.started_unix_ms),

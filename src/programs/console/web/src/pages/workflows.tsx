@@ -8,6 +8,11 @@ import type { Workflow } from "../schema";
 
 const STATUSES = ["Running", "Completed", "Failed", "Canceled", "Terminated", "ContinuedAsNew", "TimedOut"];
 
+/** A run whose workflow tasks fail keeps its status, but makes no progress. */
+export function Status({ status, isFailing }: { status: string; isFailing: boolean }) {
+  return isFailing ? <Badge state="failing">{status}, but failing</Badge> : <Badge state={status} />;
+}
+
 function columns(namespace: string): Column<Workflow>[] {
   return [
     {
@@ -18,7 +23,10 @@ function columns(namespace: string): Column<Workflow>[] {
         </a>
       ),
     },
-    { title: "Status", cell: (workflow) => <Badge state={workflow.status} /> },
+    {
+      title: "Status",
+      cell: (workflow) => <Status status={workflow.status} isFailing={workflow.is_failing} />,
+    },
     { title: "Type", kind: "wide", cell: (workflow) => workflow.type },
     { title: "Task queue", cell: (workflow) => workflow.task_queue },
     { title: "Started", cell: (workflow) => time(workflow.started_unix_ms) },
