@@ -390,6 +390,10 @@ async fn the_page_of_a_blocked_saga_offers_the_actions_that_it_advises() {
             assert!(actions.contains(&json!(advised)), "{reason}: {actions:?}");
         }
 
+        assert!(!actions.contains(&json!("resume")), "{id}: {actions:?}");
+        let resume = json!({ "id": id, "action": "resume" });
+        assert_ne!(api.post("saga", &resume).await.0, 200, "{id}");
+
         let body = json!({ "id": id, "action": "resolve", "step": chosen["step"], "is_done": chosen["is_done"] });
         assert_eq!(
             api.post("saga", &body).await,

@@ -275,10 +275,12 @@ fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'stat
             .flat_map(|step| [&step.action, &step.compensation, &step.check])
             .any(|task| has_status(task, status))
     };
+    // A failed task blocks the saga until it is retried or resolved. The cluster refuses to resume such a saga.
+    let is_blocked = !resolutions(saga).is_empty();
     let fits = |action: &str| match action {
-        "retry" => any_task_is("backoff") || (is_paused && any_task_is("failed")),
-        "resolve" => !resolutions(saga).is_empty(),
-        "resume" => is_paused,
+        "retry" => is_blocked || any_task_is("backoff"),
+        "resolve" => is_blocked,
+        "resume" => is_paused && !is_blocked,
         "pause" => !is_paused,
         "cancel" => !is_past_pivot(saga) && saga.status != "compensating",
         _ => true,
@@ -423,8 +425,11 @@ mod tests {
         let failed = saga("paused", vec![step(true, "done"), step(false, "failed")]);
         assert_eq!(
             offered_actions(&failed, &with(Admin)),
-            ["retry", "resolve", "resume", "terminate"]
+            ["retry", "resolve", "terminate"]
         );
+        let paused_while_compensating = saga("paused", vec![step(false, "failed")]);
+        let offered = offered_actions(&paused_while_compensating, &with(Admin));
+        assert!(offered.contains(&"resume") && !offered.contains(&"retry"));
         assert!(offered_actions(&failed, &with(Write)).is_empty());
         assert!(
             offered_actions(

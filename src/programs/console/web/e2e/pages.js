@@ -225,6 +225,14 @@ async function failedSaga(page) {
   await shipment.getByText("customer/017 has no postcode").waitFor();
   assert.equal(await shipment.locator(".span.bad").count(), 3);
   await checkAccessibility(page);
+  await button("Retry").click();
+  await shipment.getByText("6 attempts").waitFor();
+  await button("Resolve").waitFor();
+  assert.equal(
+    await page.getByRole("status").innerText(),
+    "The retry was requested. The timeline shows its outcome.",
+  );
+  assert.equal(await button("Resume").count(), 0);
 
   await page.goto("/#/key?key=customer/017");
   await button("Edit").click();

@@ -29,8 +29,9 @@ const WARNINGS = {
   terminate: "The saga ends immediately. Its steps will not be compensated.",
 };
 
+/** These stay on the page while the saga continues, so they describe the request, not the state of the saga. */
 const CONFIRMATIONS: Record<SagaAction, string> = {
-  retry: "The saga is being retried.",
+  retry: "The retry was requested. The timeline shows its outcome.",
   resolve: "The step was resolved.",
   resume: "The saga was resumed.",
   pause: "The saga was paused.",
