@@ -96,6 +96,8 @@ async fn users_log_in_and_see_only_what_their_roles_allow() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("reader", "read keys order/");
     cluster.create_user("writer", "write keys order/, read cluster");
+    cluster.create_user("clerk", "read keys order/, read keys stock/");
+    cluster.run("put stock/1 leaves");
     cluster.run("put order/1 tea");
     cluster.run("put salary/1 secret");
     let node = json!({ "url": format!("https://{}/", cluster.nodes[0].http) });

@@ -1,5 +1,7 @@
 //! Logins and logouts, and what the current user may see.
 
+use std::collections::BTreeSet;
+
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -46,9 +48,9 @@ pub async fn log_out(request: &ApiRequest) -> Result<Value> {
 pub async fn get(request: &ApiRequest) -> Result<Value> {
     let permissions = &request.caller.user.permissions;
     let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
-    let prefixes = |level| -> Vec<String> {
+    let prefixes = |level| -> BTreeSet<String> {
         if permissions.allows_range(level, &KeyRange::all()) {
-            return vec![String::new()];
+            return [String::new()].into();
         }
         let grants = permissions.grants().iter().filter(|grant| {
             matches!(grant.scope, GrantScope::Keys | GrantScope::Tuple) && grant.level >= level

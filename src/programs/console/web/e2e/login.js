@@ -24,8 +24,27 @@ await withPage(async (page) => {
   await button("Log out").click();
   await heading("Log in").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length + localStorage.length), 0);
+  await logIn(page, "clerk");
+  await section("Data").click();
+  await link("stock/").click();
+  await link("stock/1").waitFor();
+  await link("All keys").click();
+  await heading("Your prefixes").waitFor();
+  await checkAccessibility(page);
+  await link("order/").click();
+  await link("order/1").waitFor();
+  await button("Log out").click();
+  await heading("Log in").waitFor();
+
+  await page.goto("/#/overview");
   await logIn(page, "writer");
   await heading("Nodes").waitFor();
+  await section("Data").click();
+  await button("New key").click();
+  await field("Key").fill("order/1");
+  await button("Continue").click();
+  await text("This key already exists").waitFor();
+  assert.equal(await field("New value").count(), 0);
   await section("Data").click();
   await button("New key").click();
   await field("Key").fill("order/2");

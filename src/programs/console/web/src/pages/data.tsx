@@ -158,7 +158,26 @@ function NewKey({ prefix }: { prefix: string }) {
   );
 }
 
-export function DataPage({ query, session }: { query: Route["query"]; session: Session }) {
+type DataProps = { query: Route["query"]; session: Session };
+
+/** The top folder of a user who may read several prefixes, but not all keys. */
+function Prefixes({ query: { at }, session }: DataProps) {
+  const folders = session.readable_prefixes.map((key) => ({ key, record: null }));
+  return (
+    <Page title="Data" actions={session.writable_prefixes.length > 0 && <NewKey prefix="" />}>
+      <Card title="Your prefixes">
+        <Table label="Prefixes" columns={keyColumns(at)} rows={folders} />
+      </Card>
+    </Page>
+  );
+}
+
+export function DataPage(props: DataProps) {
+  const showsPrefixes = !props.query.prefix && props.session.readable_prefixes.length > 1;
+  return showsPrefixes ? <Prefixes {...props} /> : <Keys {...props} />;
+}
+
+function Keys({ query, session }: DataProps) {
   const allowed = session.readable_prefixes;
   const { prefix = allowed[0] ?? "", view, at, from } = query;
   const [isLive, setLive] = useState(false);

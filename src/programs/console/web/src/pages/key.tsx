@@ -2,7 +2,19 @@
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { call } from "../api";
-import { Card, type Column, Dialog, Facts, Outcome, Page, Preview, Show, Table, Value } from "../components";
+import {
+  Alert,
+  Card,
+  type Column,
+  Dialog,
+  Facts,
+  Outcome,
+  Page,
+  Preview,
+  Show,
+  Table,
+  Value,
+} from "../components";
 import { deleteDraft, findDraft, putDraft, useDraft } from "../drafts";
 import { Editor, editingObstacle, isJson } from "../editor";
 import { bytes, preciseTime, timestampToUnixMs } from "../format";
@@ -79,10 +91,13 @@ function KeyView({ query: { key = "", at, edit }, session: { user } }: KeyProps)
       wasJson: isJson(record),
       isChanged: false,
     });
+  // "New key" links here with `edit`.
   const shouldOpen = useRef(edit !== undefined);
+  const [isNameTaken, setNameTaken] = useState(false);
   useEffect(() => {
     if (!latest) return;
-    if (shouldOpen.current && canEdit) openEditor();
+    setNameTaken(shouldOpen.current && record !== null);
+    if (shouldOpen.current && !record && canEdit) openEditor();
     shouldOpen.current = false;
   }, [latest]);
   // The cleanup of `useEffect` would run only after the next page has been rendered with this draft.
@@ -123,6 +138,7 @@ function KeyView({ query: { key = "", at, edit }, session: { user } }: KeyProps)
   return (
     <Page title={key || "Key"} actions={actions}>
       <Breadcrumbs path={key} />
+      <Alert message={isNameTaken && !draft ? "This key already exists. Nothing was created" : undefined} />
       <Outcome of={action} />
       <form class="card toolbar" onSubmit={read}>
         <TimeField initial={at} />
