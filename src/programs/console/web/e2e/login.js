@@ -10,7 +10,16 @@ await withPage(async (page) => {
   await logIn(page, "reader", "wrong password");
   await page.getByRole("alert").waitFor();
   await checkAccessibility(page);
+
+  // The user corrects the password while the first attempt is still on its way.
+  const corrected = Promise.withResolvers();
+  await page.route("**/api/v1/login", (route) => corrected.promise.then(() => route.continue()), {
+    times: 1,
+  });
+  await logIn(page, "reader", "another wrong password");
+  await text("Logging in…").waitFor();
   await logIn(page, "reader");
+  corrected.resolve();
   await link("order/1").click();
   await group("Value").getByText("tea").waitFor();
   assert.deepEqual(await section("").allInnerTexts(), ["Data"]);
@@ -50,7 +59,14 @@ await withPage(async (page) => {
   await field("Key").fill("order/2");
   await button("Continue").click();
   await field("New value").fill("coffee");
+  const clickedAgain = Promise.withResolvers();
+  await page.route("**/api/v1/key", (route) => clickedAgain.promise.then(() => route.continue()), {
+    times: 1,
+  });
+  await Promise.all([page.waitForRequest("**/api/v1/key"), button("Save").click()]);
   await button("Save").click();
+  await text("Your second request was not sent").waitFor();
+  clickedAgain.resolve();
   await text("The value was saved").waitFor();
   assert.equal(kvorum("get", "order/2"), "coffee");
 

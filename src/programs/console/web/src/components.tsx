@@ -3,7 +3,7 @@
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { bytes, indentJson, sentence } from "./format";
-import { type Loaded, onFields } from "./hooks";
+import { type ActionState, type Loaded, onFields } from "./hooks";
 import type { Payload } from "./schema";
 
 type Children = { children?: ComponentChildren };
@@ -51,11 +51,16 @@ export function Missing({ what }: { what: string }) {
 }
 
 /** Reports the outcome of an action. Screen readers announce it. */
-export function Outcome({ of }: { of: { message?: string; error?: string } }) {
+export function Outcome({ of }: { of: ActionState }) {
   return (
     <>
       <Alert message={of.error} />
-      <div role="status">{of.message && <p class="notice good">{of.message}</p>}</div>
+      <div role="status">
+        {of.message && <p class="notice good">{of.message}</p>}
+        {of.hasRefused && (
+          <p class="notice warn">Your second request was not sent, because the first had not finished.</p>
+        )}
+      </div>
     </>
   );
 }

@@ -110,17 +110,25 @@ export function useData<T>(
   return { data: current.data, error: current.error, reload: () => setReloads((count) => count + 1) };
 }
 
+export interface ActionState {
+  isRunning?: boolean;
+  /** Whether the user has requested another action while this one was running. */
+  hasRefused?: boolean;
+  message?: string;
+  error?: string;
+}
+
 /** Runs actions of the user, one at a time. An action returns the message that reports its success. */
 export function useAction() {
-  const [state, setState] = useState<{ isRunning?: boolean; message?: string; error?: string }>({});
+  const [state, setState] = useState<ActionState>({});
   async function run(action: () => Promise<string>) {
-    if (state.isRunning) return;
+    if (state.isRunning) return setState((running) => ({ ...running, hasRefused: true }));
     setState({ isRunning: true });
-    try {
-      setState({ message: await action() });
-    } catch (error) {
-      setState({ error: messageOf(error) });
-    }
+    const outcome = await action().then(
+      (message) => ({ message }),
+      (error: unknown) => ({ error: messageOf(error) }),
+    );
+    setState(({ hasRefused }) => ({ ...outcome, hasRefused }));
   }
   return { ...state, run };
 }

@@ -1,6 +1,6 @@
 // Logging in and out.
 
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { ApiError, call } from "./api";
 import { Alert, Dialog, Field, Page } from "./components";
 import { deleteAllDrafts, useUnsavedDrafts } from "./drafts";
@@ -8,15 +8,31 @@ import { plural, sentence } from "./format";
 import { messageOf, onFields, useAction, useEvent } from "./hooks";
 import { deleteToken, logOutAllPages, loggedOutToken, storeToken } from "./token";
 
+type Credentials = { user: string; password: string };
+
+/** Requests a token. If the user submits other credentials in the meantime, these decide the outcome. */
+async function requestToken(latest: { current: Credentials }): Promise<string> {
+  for (;;) {
+    const sent = latest.current;
+    const [reply] = await Promise.allSettled([call("POST login", sent)]);
+    if (latest.current.user !== sent.user || latest.current.password !== sent.password) continue;
+    if (reply.status === "rejected") throw reply.reason;
+    return reply.value.token;
+  }
+}
+
 export function LoginPage() {
   const action = useAction();
   const drafts = useUnsavedDrafts();
-  const logIn = onFields(({ user = "", password = "" }) =>
-    action.run(async () => {
-      storeToken((await call("POST login", { user, password })).token);
+  const latest = useRef<Credentials>({ user: "", password: "" });
+  const logIn = onFields(({ user = "", password = "" }) => {
+    latest.current = { user, password };
+    if (action.isRunning) return;
+    void action.run(async () => {
+      storeToken(await requestToken(latest));
       return "";
-    }),
-  );
+    });
+  });
   return (
     <div class="login">
       <Page title="Log in">
@@ -33,6 +49,9 @@ export function LoginPage() {
           <button type="submit" class="primary">
             Log in
           </button>
+          <p role="status" class="muted">
+            {action.isRunning && "Logging in…"}
+          </p>
         </form>
       </Page>
     </div>
