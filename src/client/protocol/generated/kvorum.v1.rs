@@ -115,8 +115,8 @@ pub struct IndexProgress {
     /// How far `watermark` is behind the current time, in milliseconds. Unset while the index is being built.
     #[prost(uint64, optional, tag = "10")]
     pub lag_ms: ::core::option::Option<u64>,
-    /// The approximate number of changes that the index does not include yet. Includes changes to other keys in
-    /// the same shards. Unset if unknown.
+    /// The approximate number of changes to the indexed keys that the index does not include yet. Unset if
+    /// unknown.
     #[prost(uint64, optional, tag = "11")]
     pub lag_entries: ::core::option::Option<u64>,
     /// The error that currently prevents progress. The cluster keeps retrying. Empty if there is no error.
@@ -1962,8 +1962,8 @@ pub struct ChangesPageReply {
     /// The epoch of the shard.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// If `count_only` was set: the approximate number of changes in the shard after `after_ts`, including
-    /// changes to keys that were not requested.
+    /// If `count_only` was set: the number of changes to the requested keys in `range` after `after_ts`. It is
+    /// an estimate, and at least 1, if the shard has more than 10,000 changes since then.
     #[prost(uint64, tag = "5")]
     pub behind: u64,
     /// The timestamp up to which new changes can be read. 0 if `up_to_ts` or `count_only` was set, or if there
@@ -4135,8 +4135,8 @@ pub struct Consumer {
     /// acknowledged yet, or during the initial scan.
     #[prost(uint64, optional, tag = "2")]
     pub lag_ms: ::core::option::Option<u64>,
-    /// The approximate number of changes that the consumer has not acknowledged yet. Includes changes to other
-    /// keys in the same shards. Unset if unknown.
+    /// The approximate number of changes to the consumer's keys that it has not acknowledged yet. Unset if
+    /// unknown.
     #[prost(uint64, optional, tag = "3")]
     pub lag_entries: ::core::option::Option<u64>,
     /// The changelog no longer has all changes that the consumer needs, so the consumer must start over with a
