@@ -17,7 +17,7 @@ use shop::Shop;
 
 const ZONES: [&str; 3] = ["eu-north", "eu-west", "eu-central"];
 
-/// Starts three nodes in different zones, and a workflow.
+/// Starts three nodes in different zones, and two workflows.
 async fn start_cluster(shards: u32) -> Cluster {
     let machine = share_machine().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -29,13 +29,12 @@ async fn start_cluster(shards: u32) -> Cluster {
     }
     let cluster = Cluster::bootstrap(nodes.into(), dir, machine, shards).await;
     let dialer = GrpcDialer::new(None, None).expect("no files are needed");
-    workflows::start_subscription(
-        &dialer
-            .connect(&cluster.nodes[0].temporal, TIMEOUT)
-            .await
-            .expect("connected"),
-    )
-    .await;
+    let channel = dialer
+        .connect(&cluster.nodes[0].temporal, TIMEOUT)
+        .await
+        .expect("connected");
+    workflows::start_subscription(&channel).await;
+    workflows::start_failing_report(&channel).await;
     cluster
 }
 
@@ -97,6 +96,8 @@ async fn users_log_in_and_see_only_what_their_roles_allow() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("reader", "read keys order/");
     cluster.create_user("writer", "write keys order/, read cluster");
+    cluster.create_user("clerk", "read keys order/, read keys stock/");
+    cluster.run("put stock/1 leaves");
     cluster.run("put order/1 tea");
     cluster.run("put salary/1 secret");
     let node = json!({ "url": format!("https://{}/", cluster.nodes[0].http) });

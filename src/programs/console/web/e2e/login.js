@@ -10,7 +10,16 @@ await withPage(async (page) => {
   await logIn(page, "reader", "wrong password");
   await page.getByRole("alert").waitFor();
   await checkAccessibility(page);
+
+  // The user corrects the password while the first attempt is still on its way.
+  const corrected = Promise.withResolvers();
+  await page.route("**/api/v1/login", (route) => corrected.promise.then(() => route.continue()), {
+    times: 1,
+  });
+  await logIn(page, "reader", "another wrong password");
+  await text("Logging in…").waitFor();
   await logIn(page, "reader");
+  corrected.resolve();
   await link("order/1").click();
   await group("Value").getByText("tea").waitFor();
   assert.deepEqual(await section("").allInnerTexts(), ["Data"]);
@@ -24,14 +33,40 @@ await withPage(async (page) => {
   await button("Log out").click();
   await heading("Log in").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length + localStorage.length), 0);
+  await logIn(page, "clerk");
+  await section("Data").click();
+  await link("stock/").click();
+  await link("stock/1").waitFor();
+  await link("All keys").click();
+  await heading("Your prefixes").waitFor();
+  await checkAccessibility(page);
+  await link("order/").click();
+  await link("order/1").waitFor();
+  await button("Log out").click();
+  await heading("Log in").waitFor();
+
+  await page.goto("/#/overview");
   await logIn(page, "writer");
   await heading("Nodes").waitFor();
+  await section("Data").click();
+  await button("New key").click();
+  await field("Key").fill("order/1");
+  await button("Continue").click();
+  await text("This key already exists").waitFor();
+  assert.equal(await field("New value").count(), 0);
   await section("Data").click();
   await button("New key").click();
   await field("Key").fill("order/2");
   await button("Continue").click();
   await field("New value").fill("coffee");
+  const clickedAgain = Promise.withResolvers();
+  await page.route("**/api/v1/key", (route) => clickedAgain.promise.then(() => route.continue()), {
+    times: 1,
+  });
+  await Promise.all([page.waitForRequest("**/api/v1/key"), button("Save").click()]);
   await button("Save").click();
+  await text("Your second request was not sent").waitFor();
+  clickedAgain.resolve();
   await text("The value was saved").waitFor();
   assert.equal(kvorum("get", "order/2"), "coffee");
 

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { mkdtempSync, readdirSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import {
   checkAccessibility,
   checkedPages,
@@ -39,6 +39,20 @@ async function overview(page) {
   await checkAccessibility(page);
 }
 
+/** The problems of applications come from another endpoint than the warnings about the cluster. */
+async function criticalProblemsFirst(page) {
+  const { text } = controls(page);
+  const halt = ["--kind=value", "--prefix=customer/", "--on=$.city", "--on-error=halt"];
+  kvorum("index", "create", "strict", ...halt);
+  while (!kvorum("index", "list").includes("halted")) await sleep(200);
+  await page.reload();
+  await text("index strict has halted").waitFor();
+  await text("Changes of replicas are paused").waitFor();
+  const severities = await page.locator(".problems .badge").allInnerTexts();
+  assert.deepEqual(severities, severities.toSorted());
+  kvorum("index", "drop", "strict");
+}
+
 async function keyboardAndTheme(page) {
   const { button, heading } = controls(page);
   await page.reload();
@@ -67,6 +81,17 @@ async function shards(page) {
   await checkAccessibility(page);
   await page.locator(".keyspace .leader rect").first().click();
   await row("Shards", "customer/050").waitFor({ state: "detached" });
+}
+
+/** Descending keys split the same shard again and again. */
+async function repeatedSplits(page) {
+  const { button, row } = controls(page);
+  await page.goto("/#/shards");
+  const keys = Array.from({ length: 11 }, (_, number) => `customer/${199 - number}`);
+  for (const key of keys) await splitAt(key);
+  await button(/^Show all/).click();
+  for (const key of keys) await row("Decisions", key).getByText("a split has completed").waitFor();
+  assert.equal(await row("Decisions", "split the shard in two").count(), keys.length + 1);
 }
 
 async function data(page) {
@@ -111,11 +136,21 @@ async function data(page) {
   await text("The key doesn't exist").waitFor();
 }
 
+async function longKeys(page) {
+  const { link } = controls(page);
+  const keys = [1, 2].map((number) => `long/${"0123456789".repeat(15)}-${number}`);
+  for (const key of keys) kvorum("put", key, "value");
+  await page.goto("/#/data?prefix=long/");
+  for (const key of keys) assert(await link(key).evaluate((shown) => shown.scrollWidth <= shown.clientWidth));
+  await checkAccessibility(page);
+}
+
 async function consumersAndIndexes(page) {
   const { button, field, group, link, row, section, text } = controls(page);
   await section("Consumers").click();
   await link("warehouse").click();
   await page.getByRole("img", { name: /^Unprocessed changes of warehouse.*now [1-9]/ }).waitFor();
+  await row("Consumers", "warehouse").getByText("ok", { exact: true }).waitFor();
   await checkAccessibility(page);
 
   await section("Indexes").click();
@@ -190,6 +225,14 @@ async function failedSaga(page) {
   await shipment.getByText("customer/017 has no postcode").waitFor();
   assert.equal(await shipment.locator(".span.bad").count(), 3);
   await checkAccessibility(page);
+  await button("Retry").click();
+  await shipment.getByText("6 attempts").waitFor();
+  await button("Resolve").waitFor();
+  assert.equal(
+    await page.getByRole("status").innerText(),
+    "The retry was requested. The timeline shows its outcome.",
+  );
+  assert.equal(await button("Resume").count(), 0);
 
   await page.goto("/#/key?key=customer/017");
   await button("Edit").click();
@@ -267,6 +310,15 @@ async function workflows(page) {
   await button("Terminate").waitFor({ state: "detached" });
 }
 
+async function failingWorkflow(page) {
+  const { link, row, section, text } = controls(page);
+  await section("Workflows").click();
+  await row("Workflows", "report-7").getByText("running, but failing").waitFor();
+  await link("report-7").click();
+  await text("5 attempts of its task failed: division by zero").waitFor();
+  await text("running, but failing").waitFor();
+}
+
 async function hiddenPage(page) {
   const { heading, section } = controls(page);
   await section("Overview").click();
@@ -288,6 +340,10 @@ async function failedNode(page) {
   const { row, section, text } = controls(page);
   console.log(`the overview has shown the killed node after ${await killNode(page)} ms`);
   await text("shards have a replica on an unreachable node").waitFor();
+  const doctor = spawnSync(process.env.KVORUM_BIN, ["--output=json", "doctor"], { encoding: "utf8" });
+  const { fix } = JSON.parse(doctor.stdout).problems.find(({ kind }) => kind === "node_down");
+  assert.match(fix, /kvorum cluster mark-lost \d/);
+  await text(fix.replaceAll("`", "")).waitFor();
   await text(/is not safe to stop: shard \d+ needs 2/).waitFor();
   await checkAccessibility(page);
   await section("Shards").click();
@@ -295,16 +351,42 @@ async function failedNode(page) {
   await checkAccessibility(page);
 }
 
+async function lostMajority(page) {
+  const { row, text } = controls(page);
+  process.kill(nodes[1].pid, "SIGKILL");
+  await row("Shards", "(system)").locator(".badge.bad", { hasText: "no majority" }).waitFor();
+  await text("may be out of date").waitFor();
+  await page.goto("/#/overview");
+  await page
+    .getByRole("listitem")
+    .filter({ hasText: "no majority" })
+    .getByText("kvorum cluster recover")
+    .waitFor();
+}
+
 await withPage(async (page) => {
-  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failingSink, searchAndExpiry];
+  const steps = [
+    overview,
+    criticalProblemsFirst,
+    keyboardAndTheme,
+    shards,
+    data,
+    consumersAndIndexes,
+    failingSink,
+    searchAndExpiry,
+  ];
   for (const step of [
     ...steps,
+    repeatedSplits,
+    longKeys,
     failedSaga,
     resolvedSaga,
     otherSagaActions,
     workflows,
+    failingWorkflow,
     hiddenPage,
     failedNode,
+    lostMajority,
   ]) {
     await step(page);
     console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);

@@ -276,18 +276,22 @@ export interface Problem {
   severity: "critical" | "warning";
   topic: "nodes" | "shards" | "consumers" | "indexes" | "sagas";
   message: string;
-  /** A command that shows more. */
+  /** A command that fixes the problem, or shows how to. */
   command: string;
+  /** The advice of `kvorum doctor`, with commands in backticks, if it is more than `command`. */
+  fix: string | null;
   /** A section of kvorum's documentation. */
   document: string;
 }
 
 export interface Shards {
   surveyed_unix_ms: number;
+  /** Why there is no newer survey. Only the reachability of the nodes is then up to date. */
+  survey_error: string | null;
   nodes: number[];
   /** In key order. Each shard ends where the next one starts. */
   shards: Shard[];
-  /** The recent decisions of the placement driver, newest first. */
+  /** The recent decisions of the placement driver and the completed splits, newest first. */
   events: { unix_ms: number; shard: number; action: string; reason: string }[];
 }
 
@@ -297,6 +301,8 @@ export interface Shard {
   keyspace: "system" | "keys" | "indexes" | "sagas" | "internal";
   start: Key;
   leader: number | null;
+  /** Whether more than half of the voting replicas work. Otherwise, the shard is unavailable. */
+  has_majority: boolean;
   replicas: Replica[];
   size_bytes: number;
   requests_per_s: number | null;
@@ -366,6 +372,8 @@ export interface LagPoint {
 
 export interface Consumer {
   name: string;
+  /** `ok`, `scanning`, `lagging`, `truncated`, `unknown`, or the state of its sink. */
+  state: string;
   ranges: { start: Key; end: Key | null }[];
   /** The consumer has acknowledged all changes up to this timestamp. */
   done_ts: number | null;
@@ -508,6 +516,8 @@ export interface Workflow {
   run: string;
   type: string;
   status: string;
+  /** Whether the run is open, and its last five workflow tasks have failed or timed out. */
+  is_failing: boolean;
   task_queue: string;
   started_unix_ms: number;
   closed_unix_ms: number | null;
@@ -543,6 +553,8 @@ export interface WorkflowDetails {
   workflow: Workflow;
   now_unix_ms: number;
   pending_activities: { id: string; state: string; attempt: number; error: string | null }[];
+  /** The attempt of the pending workflow task. Above 1, the previous attempts have failed or timed out. */
+  task_attempt: number | null;
   /** The length of the whole history. */
   event_count: number;
   events: WorkflowEvent[];

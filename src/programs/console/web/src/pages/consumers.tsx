@@ -37,14 +37,10 @@ function keysOf({ ranges }: Consumer): string {
   return ranges.map(describe).join(", ") || "all";
 }
 
-function stateOf({ done_ts, lag, sink }: Consumer): string {
-  return lag.at(-1)?.is_truncated ? "truncated" : (sink?.state ?? (done_ts === null ? "scanning" : "ok"));
-}
-
 const COLUMNS: Column<Consumer>[] = [
   { title: "Consumer", cell: ({ name }) => <a href={link("consumers", { name })}>{name}</a> },
-  { title: "State", cell: (consumer) => <Badge state={stateOf(consumer)} /> },
-  { title: "Keys", kind: "wide", cell: (consumer) => <code class="preview">{keysOf(consumer)}</code> },
+  { title: "State", cell: (consumer) => <Badge state={consumer.state} /> },
+  { title: "Keys", kind: "wide", cell: (consumer) => <code class="key">{keysOf(consumer)}</code> },
   {
     title: "Processed up to",
     cell: ({ done_ts }) => (done_ts === null ? "–" : time(timestampToUnixMs(done_ts))),

@@ -3,7 +3,7 @@
 import { useMemo, useState } from "preact/hooks";
 import { call } from "../api";
 import { PALETTE } from "../chart";
-import { Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
+import { Alert, Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
 import { bytes, count, plural, time } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Replica, Shard, Shards } from "../schema";
@@ -17,12 +17,19 @@ async function loadShards(signal: AbortSignal, previous?: Shards): Promise<Shard
 }
 
 function stateOf(shard: Shard): string {
+  if (!shard.has_majority) return "no majority";
   if (shard.leader === null) return "no leader";
   const unhealthy = shard.replicas.find(({ state }) => state !== "ok" && state !== "joining");
   return shard.is_changing ? "changing" : unhealthy || shard.error ? "degraded" : "ok";
 }
 
-const STATE_TONES = { ok: "good", changing: "busy", degraded: "warn", "no leader": "bad" } as const;
+const STATE_TONES = {
+  ok: "good",
+  changing: "busy",
+  degraded: "warn",
+  "no leader": "bad",
+  "no majority": "bad",
+} as const;
 const toneOfShard = (shard: Shard) => STATE_TONES[stateOf(shard) as keyof typeof STATE_TONES];
 
 function startOf({ keyspace, start }: Shard): string {
@@ -106,7 +113,7 @@ function ReplicaBadge({ replica: { node, state, lag_entries } }: { replica: Repl
 
 const SHARD_COLUMNS: Column<Shard>[] = [
   { title: "Shard", cell: (shard) => <strong>{shard.id}</strong> },
-  { title: "Starts at", kind: "wide", cell: (shard) => <code class="preview">{startOf(shard)}</code> },
+  { title: "Starts at", kind: "wide", cell: (shard) => <code class="key">{startOf(shard)}</code> },
   {
     title: "State",
     cell: (shard) => (
@@ -173,15 +180,32 @@ function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] 
   );
 }
 
-const EVENT_COLUMNS: Column<Shards["events"][number]>[] = [
-  { title: "Time", cell: (event) => time(event.unix_ms) },
-  {
-    title: "Shard",
-    cell: (event) => <a href={link("shards", { id: event.shard })}>Shard {event.shard}</a>,
-  },
-  { title: "Action", cell: (event) => event.action },
-  { title: "Reason", kind: "wide", cell: (event) => event.reason },
-];
+function Events({ data: { events, shards } }: { data: Shards }) {
+  const [showsAll, setShowsAll] = useState(false);
+  const starts = new Map(shards.map((shard) => [shard.id, startOf(shard)]));
+  const columns: Column<Shards["events"][number]>[] = [
+    { title: "Time", cell: (event) => time(event.unix_ms) },
+    {
+      title: "Shard",
+      cell: (event) => <a href={link("shards", { id: event.shard })}>Shard {event.shard}</a>,
+    },
+    { title: "Starts at", cell: (event) => <code class="key">{starts.get(event.shard) ?? "–"}</code> },
+    { title: "Action", cell: (event) => event.action },
+    { title: "Reason", kind: "wide", cell: (event) => event.reason },
+  ];
+  const rows = showsAll ? events : events.slice(0, SHOWN_EVENTS);
+  const showAll = <button onClick={() => setShowsAll(true)}>Show all {count(events.length)}</button>;
+  return (
+    <Card title="Splits, merges and moves" aside={rows.length < events.length && showAll}>
+      <Table
+        label="Decisions"
+        columns={columns}
+        rows={rows}
+        empty="No shard has been split, merged or moved yet."
+      />
+    </Card>
+  );
+}
 
 export function ShardsPage({ query }: { query: Route["query"] }) {
   return (
@@ -189,18 +213,16 @@ export function ShardsPage({ query }: { query: Route["query"] }) {
       <Show loaded={useData(loadShards, [], POLL_MS)}>
         {(data) => (
           <>
+            <Alert
+              message={
+                data.survey_error && `Leaders, sizes and loads may be out of date: ${data.survey_error}`
+              }
+            />
             <Card title="Keyspace" aside={`As of ${time(data.surveyed_unix_ms)}`}>
               <Keyspace data={data} />
             </Card>
             <ShardTable shards={data.shards} query={query} />
-            <Card title="Splits, merges and moves">
-              <Table
-                label="Decisions"
-                columns={EVENT_COLUMNS}
-                rows={data.events.slice(0, SHOWN_EVENTS)}
-                empty="No shard has been split, merged or moved yet."
-              />
-            </Card>
+            <Events data={data} />
           </>
         )}
       </Show>
