@@ -1,6 +1,6 @@
 """The exceptions of kvorum. The class tells a program what to do next."""
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from . import _json
 
@@ -16,6 +16,11 @@ class ConflictError(Error):
     """The transaction conflicted with others in all its attempts. Nothing was written."""
 
     kind = "conflict"
+    key: bytes | None = None
+    """The key of the last conflict, or the start of a locked range. `None` if no single key has caused the conflict."""
+    reason: Literal["changed", "locked", "deadlock", "rolled_back", "other"] = "other"
+    """The reason for the last conflict: a key that was read has `changed`, a key stayed `locked`, a locking read would
+    have caused a `deadlock`, or the commit took so long that it was `rolled_back`."""
 
 
 class UnavailableError(Error):

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use kvorum::Error;
 use kvorum::client::{Expiry, JsonValue, Record, Row, SagaStart, ScanOptions};
+use kvorum::{Error, ErrorKind};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -42,6 +42,12 @@ pub fn exception(error: Error) -> PyErr {
         let attributes = PyDict::new(py);
         if let Some(oldest) = error.oldest {
             attributes.set_item("oldest", oldest.0)?;
+        }
+        if error.kind == ErrorKind::Conflict
+            && let Some(conflict) = &error.conflict
+        {
+            attributes.set_item("key", conflict.key.clone())?;
+            attributes.set_item("reason", conflict.reason.name())?;
         }
         if error.is_duplicate() {
             attributes.set_item(

@@ -99,3 +99,22 @@ def test_one_call_locks_and_reads_several_keys(client):
     client.put("b", "1")
     records = client.transact(lambda txn: txn.get_many_for_update(["b", "a", "b"])).value
     assert [record and record.value for record in records] == [b"1", None, b"1"]
+
+
+def test_a_conflict_has_its_key_and_reason(client: kvorum.Client, aio_client: kvorum.aio.Client) -> None:
+    def body(txn: kvorum.Txn) -> None:
+        txn.get("hot")
+        client.put("hot", "1")
+        txn.put("other", "1")
+
+    async def scanning_body(txn: kvorum.aio.Txn) -> None:
+        await txn.scan(("row",)).all()
+        await aio_client.put(("row", 7), "1")
+        txn.put("other", "1")
+
+    with pytest.raises(kvorum.ConflictError) as caught:
+        client.transact(body, max_attempts=1)
+    assert (caught.value.key, caught.value.reason) == (b"hot", "changed")
+    with pytest.raises(kvorum.ConflictError) as caught:
+        asyncio.run(aio_client.transact(scanning_body, max_attempts=1))
+    assert (caught.value.key, caught.value.reason) == (kvorum.tuples.pack(("row", 7)), "changed")
