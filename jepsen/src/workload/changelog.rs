@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use futures::future::BoxFuture;
 use kvorum::client::{PutResult, ScanOptions};
+use kvorum::types::KeyRange;
 use kvorum::{Client, Error};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -167,6 +168,10 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
             match step {
                 MicroOp::Write { key, value } => txn.put(key, format_value(*value, is_large))?,
                 MicroOp::Add { key, delta } => txn.add(key, *delta)?,
+                // A range takes another path through the client, the commit protocol and the changelog.
+                MicroOp::Delete { key } if rand::random() => {
+                    txn.delete_range(KeyRange::single(key.clone().into()))?
+                }
                 MicroOp::Delete { key } => txn.delete(key)?,
                 MicroOp::Append { .. } | MicroOp::Read { .. } => return Err(unknown(step)),
             }

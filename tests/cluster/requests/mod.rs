@@ -7,6 +7,7 @@ mod evaluation;
 mod export;
 mod library;
 mod locking_reads;
+mod range_deletions;
 mod reads;
 mod services;
 mod shared_keys;

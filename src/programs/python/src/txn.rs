@@ -2,8 +2,10 @@
 //! of each attempt. The body reads and writes through a [`NativeTxn`], whose methods convert their arguments for the Rust
 //! client.
 
+use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
 use kvorum::client::{LeaseId, TransactionBuilder, Txn, WorkflowAction};
+use kvorum::types::KeyRange;
 use kvorum::{Error, Result};
 use pyo3::prelude::*;
 
@@ -117,6 +119,15 @@ impl NativeTxn {
 
     fn delete(&self, key: &[u8]) -> PyResult<()> {
         self.0.with(|txn| txn.delete(key))
+    }
+
+    fn delete_prefix(&self, prefix: &[u8]) -> PyResult<()> {
+        self.0.with(|txn| txn.delete_prefix(prefix))
+    }
+
+    fn delete_range(&self, start: Vec<u8>, end: Option<Vec<u8>>) -> PyResult<()> {
+        let range = KeyRange::new(start, end.map(Bytes::from));
+        self.0.with(|txn| txn.delete_range(range))
     }
 
     fn add(&self, key: &[u8], delta: i64, expiry: convert::ExpiryTuple) -> PyResult<()> {

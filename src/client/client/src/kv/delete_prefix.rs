@@ -29,8 +29,8 @@ impl Client {
     /// values, and deletes them in one batch for each shard. So readers see the keys disappear gradually. This
     /// keeps memory use bounded and doesn't block other writes. The call stays only a few batches ahead of the
     /// indexes that the user may read, so that their queries don't wait long. If a batch doesn't fit on a nearly full disk, it
-    /// is divided. To delete a few keys atomically, scan and
-    /// delete them in [`transact`](Self::transact).
+    /// is divided. To delete the keys atomically, use
+    /// [`Txn::delete_prefix`](crate::Txn::delete_prefix).
     ///
     /// Concurrent writes have these effects:
     /// - A key that existed when the call began is deleted, even if its value has changed since.

@@ -145,6 +145,19 @@ impl<K: TupleKey, V> Table<K, V> {
         }
     }
 
+    /// Returns the selected range, which may be empty. Fails if the options select only some of its rows.
+    pub(super) fn range_to_delete(&self, options: &ScanOptions) -> Result<KeyRange> {
+        self.check_selection(options)?;
+        if options.limit_rows.is_some() || options.limit_bytes.is_some() || options.at.is_some() {
+            return Err(Error::invalid(
+                "the deletion of a range can't have `limit_rows`, `limit_bytes` or `at`. Nothing was deleted: leave them \
+                 out, or use `TableTxn::delete_rows` with a limit",
+            ));
+        }
+        let empty = || KeyRange::new(self.key_prefix(), Some(self.key_prefix()));
+        Ok(options.key_range()?.unwrap_or_else(empty))
+    }
+
     pub(super) fn check_selection(&self, options: &ScanOptions) -> Result<()> {
         if options.prefix.starts_with(&self.key_prefix()) {
             return Ok(());

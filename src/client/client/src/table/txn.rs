@@ -162,6 +162,14 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         self.for_each_key(options, |key| self.txn.delete(key)).await
     }
 
+    /// Deletes the selected rows without reading them, however many there are, like [`Txn::delete_range`].
+    ///
+    /// # Errors
+    /// As for [`Txn::delete_range`]. Also `Invalid` if the options have a limit or a timestamp.
+    pub fn delete_range(&self, options: ScanOptions) -> Result<()> {
+        self.txn.delete_range(self.table.range_to_delete(&options)?)
+    }
+
     /// Calls `visit` for each selected key, and returns the number of keys.
     async fn for_each_key(
         &self,

@@ -6,15 +6,17 @@
 //! | `put(k, "7")`, `add(k, 2)` | put "9" | "9" |
 //! | `add(k, 2)`, `add(k, 3)` | add 5 | the value at the start timestamp plus 5 |
 //! | `delete(k)`, `add(k, 4)` | put "4" | "4" |
+//! | `put(k, "7")`, `delete_range(k..)` | none, but the range is recorded | nothing |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::deleted_ranges::{self, DeletedRanges};
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::counter;
-use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp};
+use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp, limits};
 
 /// The combined effect of all writes of a transaction to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -141,16 +143,26 @@ enum TxnPhase {
     Ended,
 }
 
+/// What a scan has read from the store.
+#[derive(Debug)]
+struct ScanRead {
+    /// The part of the scan's range that was returned so far.
+    range: KeyRange,
+    /// The ranges that the transaction had deleted before the scan. The scan doesn't depend on their stored rows.
+    skipped: DeletedRanges,
+}
+
 /// The reads and writes of a transaction. Keys have no keyspace byte.
 #[derive(Debug, Default)]
 pub(super) struct TxnBuffer {
     phase: TxnPhase,
     writes: BTreeMap<Bytes, BufferedWrite>,
+    /// A key in `writes` that is also in these ranges was written after their deletion.
+    deleted: DeletedRanges,
     reads: BTreeSet<Bytes>,
     /// The number of keys that are in both `reads` and `writes`.
     read_and_written: usize,
-    /// For each scan, the part of its range that was returned so far.
-    ranges: Vec<KeyRange>,
+    scans: Vec<ScanRead>,
     /// The values for which a lookup has found no row.
     absent_values: Vec<v1::UniqueValueRef>,
     /// The operations on sagas and workflows. [`end`](Self::end) adds the reads and writes.
@@ -197,9 +209,11 @@ impl TxnBuffer {
         self.check_open()
     }
 
-    /// Returns whether there is anything to commit: a write, or an operation on a saga or a workflow.
+    /// Returns whether there is anything to commit: a write, a deleted range, or an operation on a saga or a workflow.
     fn has_effects(&self) -> bool {
-        !self.writes.is_empty() || self.commit != v1::CommitRequest::default()
+        !self.writes.is_empty()
+            || !self.deleted.is_empty()
+            || self.commit != v1::CommitRequest::default()
     }
 
     pub(super) fn may_write(&self) -> bool {
@@ -222,7 +236,12 @@ impl TxnBuffer {
             validate::value(key, value)?;
         }
         let key = Bytes::copy_from_slice(key);
-        let write = match (self.writes.get(&key), &write) {
+        if write == BufferedWrite::Delete && self.deleted.contains(&key) {
+            // The range deletes the key, and need not be divided for it.
+            self.discard_write(&key);
+            return Ok(());
+        }
+        let write = match (self.own_write(&key), &write) {
             (Some(before), BufferedWrite::Add(delta, expiry)) => {
                 before.plus(&key, *delta, *expiry)?
             }
@@ -237,6 +256,42 @@ impl TxnBuffer {
             }
         }
         self.check_limits()
+    }
+
+    fn discard_write(&mut self, key: &Bytes) {
+        if let Some(write) = self.writes.remove(key) {
+            self.bytes -= key.len() + write.size_bytes();
+            self.read_and_written -= usize::from(self.reads.contains(key));
+        }
+    }
+
+    /// Buffers the deletion of a range, which replaces the transaction's earlier writes in it.
+    pub(super) fn delete_range(&mut self, range: KeyRange) -> Result<()> {
+        self.check_writable(|| "delete a range".into())?;
+        deleted_ranges::check_bounds(&range)?;
+        for (key, _) in self.writes_in(&range) {
+            self.discard_write(&key);
+        }
+        self.deleted.insert(range);
+        Ok(())
+    }
+
+    pub(super) fn deleted(&self) -> &DeletedRanges {
+        &self.deleted
+    }
+
+    /// Prepares the deleted ranges for the commit, which needs a written key. Fails with `Invalid` if the transaction
+    /// is too large with them.
+    pub(super) fn prepare_deletions(&mut self) -> Result<()> {
+        let Some(first_key) = self.deleted.first_key_in(&KeyRange::all()) else {
+            return Ok(());
+        };
+        if self.writes.is_empty() {
+            self.bytes += first_key.len();
+            self.read_and_written += usize::from(self.reads.contains(&first_key));
+            self.writes.insert(first_key, BufferedWrite::Delete);
+        }
+        self.check_commit()
     }
 
     pub(super) fn start_saga(&mut self, start: v1::SagaStart) -> Result<()> {
@@ -261,16 +316,25 @@ impl TxnBuffer {
         self.commit.saga_step = Some(step);
     }
 
+    /// Returns the transaction's own write to a key. A deleted range counts as a deletion of each of its keys.
+    fn own_write(&self, key: &Bytes) -> Option<&BufferedWrite> {
+        match self.writes.get(key) {
+            None if self.deleted.contains(key) => Some(&BufferedWrite::Delete),
+            write => write,
+        }
+    }
+
     /// For each key, returns the transaction's own write, or `None` if the transaction has not written to the
     /// key.
     pub(super) fn own_writes(&self, keys: &[Bytes]) -> Result<Vec<Option<BufferedWrite>>> {
         self.check_open()?;
         Ok(keys
             .iter()
-            .map(|key| self.writes.get(key).cloned())
+            .map(|key| self.own_write(key).cloned())
             .collect())
     }
 
+    /// Returns the writes to single keys in a range, in ascending order.
     pub(super) fn writes_in(&self, range: &KeyRange) -> Vec<(Bytes, BufferedWrite)> {
         let from = self.writes.range::<Bytes, _>(&range.start..);
         from.take_while(|(key, _)| range.contains(key))
@@ -303,19 +367,27 @@ impl TxnBuffer {
     /// Registers a scan and returns its index for [`record_scanned`](Self::record_scanned).
     /// The scan has returned nothing yet, so its recorded range starts out empty.
     pub(super) fn begin_scan(&mut self) -> usize {
-        self.ranges
-            .push(KeyRange::new(Bytes::new(), Some(Bytes::new())));
-        self.ranges.len() - 1
+        self.scans.push(ScanRead {
+            range: KeyRange::new(Bytes::new(), Some(Bytes::new())),
+            skipped: self.deleted.clone(),
+        });
+        self.scans.len() - 1
     }
 
     /// Records which part of its range a scan has returned so far. The commit checks this part for conflicts.
     pub(super) fn record_scanned(&mut self, scan: usize, range: KeyRange) {
         // Read-only transactions have no conflict check, and ended transactions no longer need one.
         if self.phase == TxnPhase::Open
-            && let Some(scanned) = self.ranges.get_mut(scan)
+            && let Some(scanned) = self.scans.get_mut(scan)
         {
-            *scanned = range;
+            scanned.range = range;
         }
+    }
+
+    /// Returns the merged ranges that the commit checks for conflicts.
+    fn read_ranges(&self) -> Vec<KeyRange> {
+        let parts_of = |scan: &ScanRead| scan.skipped.remaining_parts(&scan.range);
+        KeyRange::merge(self.scans.iter().flat_map(parts_of).collect())
     }
 
     /// An operation on a saga or a workflow counts as a write.
@@ -340,10 +412,21 @@ impl TxnBuffer {
     }
 
     /// Fails with `Invalid` if the transaction is too large to be committed. Unlike
-    /// [`check_limits`](Self::check_limits), this includes the scanned ranges. Call it only if the
+    /// [`check_limits`](Self::check_limits), this includes the scanned and deleted ranges. Call it only if the
     /// transaction writes, because the limits don't apply to other transactions.
     pub(super) fn check_commit(&self) -> Result<()> {
-        let ranges = KeyRange::merge(self.ranges.clone());
+        let mut ranges = self.read_ranges();
+        let deleted = self.deleted.around(self.writes.keys());
+        if !deleted.is_empty() && ranges.len() + deleted.len() > limits::MAX_TXN_RANGES {
+            return Err(Error::invalid(format!(
+                "the transaction deletes {} ranges and reads {}, but the limit is {} in total. Each key that is written \
+                 into a deleted range divides that range. Nothing was written: split the transaction, or delete single keys",
+                deleted.len(),
+                ranges.len(),
+                limits::MAX_TXN_RANGES
+            )));
+        }
+        ranges.extend(deleted);
         validate::txn_counts(self.key_counts(), ranges.len())?;
         validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
     }
@@ -357,15 +440,15 @@ impl TxnBuffer {
             return None;
         }
 
+        let ranges = ended.read_ranges();
+        let deleted = ended.deleted.around(ended.writes.keys());
         let Self {
             writes,
             reads,
-            ranges,
             absent_values,
             commit,
             ..
         } = ended;
-        let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
         let is_unscanned = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
         Some(v1::CommitRequest {
@@ -375,6 +458,7 @@ impl TxnBuffer {
                 .into_iter()
                 .map(|(key, write)| write.to_proto(key))
                 .collect(),
+            delete_ranges: deleted.into_iter().map(convert::range_to_proto).collect(),
             absent_values,
             ..commit
         })
@@ -382,217 +466,5 @@ impl TxnBuffer {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use kvorum_types::{ErrorKind, limits};
-
-    fn key(name: &'static str) -> Bytes {
-        name.into()
-    }
-
-    fn written(buffer: &TxnBuffer, name: &'static str) -> Option<BufferedWrite> {
-        buffer
-            .own_writes(&[key(name)])
-            .expect("open")
-            .pop()
-            .flatten()
-    }
-
-    #[test]
-    fn writes_to_a_key_are_combined() {
-        let mut buffer = TxnBuffer::default();
-        let put = |value: &'static str| BufferedWrite::Put(value.into(), Expiry::Never);
-        buffer
-            .write(b"a", BufferedWrite::Add(2, Expiry::Never))
-            .expect("buffered");
-        buffer
-            .write(b"a", BufferedWrite::Add(3, Expiry::Never))
-            .expect("buffered");
-        assert_eq!(
-            written(&buffer, "a"),
-            Some(BufferedWrite::Add(5, Expiry::Never))
-        );
-        buffer.write(b"a", put("7")).expect("buffered");
-        buffer
-            .write(b"a", BufferedWrite::Add(-9, Expiry::Never))
-            .expect("buffered");
-        assert_eq!(written(&buffer, "a"), Some(put("-2")));
-        buffer.write(b"a", BufferedWrite::Delete).expect("buffered");
-        buffer
-            .write(b"a", BufferedWrite::Add(4, Expiry::Never))
-            .expect("buffered");
-        assert_eq!(written(&buffer, "a"), Some(put("4")));
-        buffer.write(b"a", put("text")).expect("buffered");
-        assert_eq!(
-            buffer
-                .write(b"a", BufferedWrite::Add(1, Expiry::Never))
-                .expect_err("not a counter")
-                .kind,
-            ErrorKind::Invalid
-        );
-        buffer
-            .write(b"b", BufferedWrite::Add(i64::MAX, Expiry::Never))
-            .expect("buffered");
-        assert_eq!(
-            buffer
-                .write(b"b", BufferedWrite::Add(1, Expiry::Never))
-                .expect_err("too large")
-                .kind,
-            ErrorKind::Invalid
-        );
-        let commit = buffer.end().expect("two writes");
-        assert_eq!(commit.writes.len(), 2);
-        assert_eq!(
-            buffer
-                .write(b"c", BufferedWrite::Delete)
-                .expect_err("ended")
-                .kind,
-            ErrorKind::Invalid
-        );
-    }
-
-    #[test]
-    fn reads_see_own_writes() {
-        let base = Record {
-            value: "5".into(),
-            commit_ts: Timestamp(3),
-            create_ts: Timestamp(2),
-            version: 4,
-            lease: 0,
-            expiry: Expiry::Never,
-        };
-        let show = |own: Option<BufferedWrite>, base: Option<&Record>| {
-            apply_write(&key("k"), own.as_ref(), base.cloned())
-                .map(|record| record.map(|record| record.value))
-        };
-        assert_eq!(show(None, Some(&base)), Ok(Some("5".into())));
-        assert_eq!(show(Some(BufferedWrite::Delete), Some(&base)), Ok(None));
-        assert_eq!(
-            show(Some(BufferedWrite::Put("x".into(), Expiry::Never)), None),
-            Ok(Some("x".into()))
-        );
-        assert_eq!(
-            show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&base)),
-            Ok(Some("7".into()))
-        );
-        assert_eq!(
-            show(Some(BufferedWrite::Add(2, Expiry::Never)), None),
-            Ok(Some("2".into()))
-        );
-        let text = Record {
-            value: "five".into(),
-            ..base
-        };
-        assert!(
-            show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&text))
-                .expect_err("not a counter")
-                .message
-                .contains("\"k\"")
-        );
-    }
-
-    #[test]
-    fn commit_requests_have_merged_ranges_and_sorted_keys() {
-        let mut buffer = TxnBuffer::default();
-        buffer
-            .record_reads(&[key("x"), key("b"), key("x")])
-            .expect("recorded");
-        let one = buffer.begin_scan();
-        let two = buffer.begin_scan();
-        let three = buffer.begin_scan();
-        let range = |start, end| KeyRange::new(key(start), Some(key(end)));
-        buffer.record_scanned(two, range("c", "d"));
-        buffer.record_scanned(one, range("a", "b"));
-        buffer.record_scanned(one, range("a", "c"));
-        assert_eq!((one, two, three), (0, 1, 2));
-        for name in [&b"z"[..], b"y"] {
-            buffer.write(name, BufferedWrite::Delete).expect("buffered");
-        }
-        let commit = buffer.end().expect("there are writes");
-        assert_eq!(commit.read_keys, [key("x")], "b is in a scanned range");
-        assert_eq!(
-            commit.read_ranges,
-            [v1::KeyRange {
-                start: key("a"),
-                end: Some(key("d"))
-            }]
-        );
-        assert_eq!(commit.writes[0], BufferedWrite::Delete.to_proto(key("y")));
-        assert!(buffer.end().is_none());
-    }
-
-    #[test]
-    fn limits_apply_only_to_transactions_that_write() {
-        let keys: Vec<Bytes> = (0..=limits::MAX_TXN_KEYS)
-            .map(|n| Bytes::from(format!("k{n:05}")))
-            .collect();
-        let mut buffer = TxnBuffer::default();
-        buffer
-            .record_reads(&keys)
-            .expect("without writes, there are no limits");
-        let error = buffer
-            .write(b"w", BufferedWrite::Delete)
-            .expect_err("over the limit");
-        assert!(
-            error.kind == ErrorKind::Invalid && error.message.contains("10001"),
-            "{error}"
-        );
-        let mut buffer = TxnBuffer::default();
-        let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
-        for n in 0..7 {
-            buffer
-                .write(
-                    format!("{n}").as_bytes(),
-                    BufferedWrite::Put(value.clone(), Expiry::Never),
-                )
-                .expect("14 MiB");
-        }
-        for _ in 0..20 {
-            buffer
-                .write(b"0", BufferedWrite::Put(value.clone(), Expiry::Never))
-                .expect("replaces the earlier value");
-        }
-        assert!(
-            buffer
-                .write(b"z", BufferedWrite::Put(value, Expiry::Never))
-                .is_err(),
-            "16 MiB of values, plus the keys"
-        );
-    }
-
-    #[test]
-    fn read_only_transactions_record_no_reads_and_reject_writes() {
-        let mut buffer = TxnBuffer::default();
-        buffer.write(b"a", BufferedWrite::Delete).expect("buffered");
-        assert_eq!(
-            buffer.read_only().expect_err("written already").kind,
-            ErrorKind::Invalid
-        );
-        let mut buffer = TxnBuffer::default();
-        buffer.record_reads(&[key("a")]).expect("recorded");
-        buffer.read_only().expect("nothing written");
-        buffer.record_reads(&[key("b")]).expect("ignored");
-        assert!(buffer.reads.is_empty() && buffer.bytes == 0);
-        let error = buffer
-            .write(b"a", BufferedWrite::Delete)
-            .expect_err("read-only");
-        assert!(
-            error.kind == ErrorKind::Invalid && error.message.contains("\"a\""),
-            "{error}"
-        );
-    }
-
-    #[test]
-    fn a_transaction_with_a_saga_or_a_workflow_cannot_become_read_only() {
-        let mut saga = TxnBuffer::default();
-        let mut workflow = TxnBuffer::default();
-        saga.start_saga(v1::SagaStart::default()).expect("buffered");
-        workflow
-            .add_workflow_operation(v1::WorkflowOperation::default())
-            .expect("buffered");
-        for mut buffer in [saga, workflow] {
-            buffer.read_only().expect_err("the operation would be lost");
-            assert!(buffer.end().is_some());
-        }
-    }
-}
+#[path = "tests/buffer.rs"]
+mod tests;

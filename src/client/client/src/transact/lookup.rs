@@ -86,7 +86,9 @@ impl Txn {
 
         // If the transaction has overwritten or deleted the stored row, the row no longer has the value. Otherwise, it
         // would have been found among `own_rows` above.
-        let is_written = |row: &Row| writes.iter().any(|(key, _)| *key == row.key);
+        let is_written = |row: &Row| {
+            buffer.deleted().contains(&row.key) || writes.iter().any(|(key, _)| *key == row.key)
+        };
         Ok(stored_row(result).filter(|row| !is_written(row)))
     }
 

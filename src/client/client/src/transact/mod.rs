@@ -11,6 +11,7 @@
 
 mod backoff;
 mod buffer;
+mod deleted_ranges;
 mod lock_plan;
 mod lookup;
 mod reader;

@@ -5,6 +5,8 @@
 //! own writes:         b=2       delete d  e=5
 //! result:        a=1  b=2  c=1            e=5
 //! ```
+//!
+//! The stored rows in ranges that the transaction has deleted are not read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -12,12 +14,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt, stream};
 
 use super::buffer::{self, BufferedWrite};
 use super::txn::{Txn, TxnInner};
 use crate::kv::scan::RowBudget;
-use crate::{Row, ScanOptions};
+use crate::{Client, Row, ScanOptions};
 use kvorum_types::{Error, KeyRange, Result, key_after};
 
 /// A stream of the rows of a scan within a transaction, in order of their keys. Created by
@@ -29,7 +31,7 @@ pub struct TxnScan {
 impl TxnScan {
     /// Returns the next row, or `None` at the end.
     pub async fn next(&mut self) -> Option<Result<Row>> {
-        futures::StreamExt::next(self).await
+        StreamExt::next(self).await
     }
 
     /// Collects the remaining rows in memory. Intended for scans that are known to be small.
@@ -51,6 +53,8 @@ struct BegunScan {
     range: KeyRange,
     /// The scan's index in the buffer, under which the part of the range that was read is recorded.
     scan: usize,
+    /// The parts of `range` that the transaction has not deleted, in the order of the scan.
+    stored_parts: Vec<KeyRange>,
     merger: ScanMerger,
 }
 
@@ -80,10 +84,15 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<BegunScan>> {
         reverse: options.reverse,
         keys_only: options.keys_only,
     };
+    let mut stored_parts = buffer.deleted().remaining_parts(&range);
+    if options.reverse {
+        stored_parts.reverse();
+    }
     let scan = buffer.begin_scan();
     Ok(Some(BegunScan {
         range,
         scan,
+        stored_parts,
         merger,
     }))
 }
@@ -92,7 +101,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
     // Begin outside the stream, so that writes between this call and the first poll are not included.
     let begun = begin(&inner, &options);
     async_stream::try_stream! {
-        let Some(BegunScan { range, scan, mut merger }) = begun? else { return };
+        let Some(BegunScan { range, scan, stored_parts, mut merger }) = begun? else { return };
         let check_open = || inner.buffer.lock().check_open();
         check_open()?;
         let at = inner.reader.start_ts().await?;
@@ -100,7 +109,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
         // Read more stored rows than the limit, because each of the transaction's own writes can hide one.
         let wanted = options.limit_rows.map(|rows| rows.saturating_add(merger.own.len() as u64));
         let stored = ScanOptions { at: Some(at), limit_rows: wanted, limit_bytes: None, ..options.clone() };
-        let mut stored = inner.reader.client.scan(stored);
+        let mut stored = scan_parts(inner.reader.client.clone(), stored, stored_parts);
         let mut limits = RowBudget::new(&options);
 
         while limits.rows_left != Some(0) {
@@ -126,6 +135,21 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
             yield row;
         }
     }
+}
+
+/// Scans one part after the other. The limits in `options` apply to each part.
+fn scan_parts(
+    client: Client,
+    options: ScanOptions,
+    parts: Vec<KeyRange>,
+) -> impl Stream<Item = Result<Row>> + Send + Unpin {
+    stream::iter(parts).flat_map(move |part| {
+        client.scan(ScanOptions {
+            start: part.start,
+            end: part.end,
+            ..options.clone()
+        })
+    })
 }
 
 /// Returns the part of a range that a scan has read so far. `last` is the last key that it has read.

@@ -45,19 +45,26 @@ impl Txn {
     /// - `Unavailable` if a shard had no leader, or no room for locks, until the deadline.
     pub async fn scan_skip_locked(&self, options: ScanOptions) -> Result<Vec<Row>> {
         let reader = &self.inner.reader;
-        // The part of the range that has not been scanned yet, or `None` if nothing is left.
-        let mut rest = options.key_range()?;
+        let range = options.key_range()?;
         let limit = self.check_locking_scan(&options)?;
+        // The parts of the range that are neither deleted nor scanned yet. The last one is scanned next.
+        let mut rest = match range {
+            Some(range) => self.inner.buffer.lock().deleted().remaining_parts(&range),
+            None => Vec::new(),
+        };
+        if !options.reverse {
+            rest.reverse();
+        }
         let mut rows = Vec::new();
         while rows.len() < limit
-            && let Some(range) = rest.take()
+            && let Some(range) = rest.pop()
         {
             let max_keys = limit - rows.len();
             let (keys, next) = reader
                 .client
                 .lock_page(range, options.reverse, max_keys, reader.locks.owner)
                 .await?;
-            rest = next;
+            rest.extend(next);
             if keys.is_empty() {
                 continue;
             }

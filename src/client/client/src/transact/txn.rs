@@ -261,6 +261,45 @@ impl Txn {
             .write(key.as_ref(), BufferedWrite::Delete)
     }
 
+    /// Deletes all keys that begin with `prefix` when the transaction is committed; see
+    /// [`delete_range`](Self::delete_range). An empty prefix selects every key.
+    ///
+    /// # Errors
+    /// As for [`delete_range`](Self::delete_range).
+    pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<()> {
+        self.delete_range(KeyRange::prefix(Bytes::copy_from_slice(prefix.as_ref())))
+    }
+
+    /// Deletes all keys that are in `range` at the commit timestamp, however many there are.
+    ///
+    /// The range is not read, so changes in it cause no conflict. The deletion replaces the transaction's earlier writes
+    /// in the range. Later writes are kept, and later reads see only these.
+    ///
+    /// A transaction can read and delete 1,000 ranges in total. Each key that it writes into a deleted range divides
+    /// this range in two.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// use kvorum::types::KeyRange;
+    ///
+    /// client
+    ///     .transact(async |txn| {
+    ///         txn.delete_range(KeyRange::new("log/2025", Some("log/2026".into())))?;
+    ///         txn.put("oldest log", "2026")
+    ///     })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if the range is reversed, if a bound has more than 4,097 bytes, or if the transaction is read-only or
+    /// has ended. The commit fails with `Invalid` if there are too many ranges, and with `Denied` unless the user may
+    /// write the whole range.
+    pub fn delete_range(&self, range: KeyRange) -> Result<()> {
+        self.inner.buffer.lock().delete_range(range)
+    }
+
     /// Adds `delta` to a counter when the transaction is committed. A counter is a value that consists of a
     /// decimal number; a missing key counts as 0.
     ///
@@ -331,14 +370,13 @@ impl Txn {
         self.inner.buffer.lock().check_commit()
     }
 
+    /// Returns the first key in `range` that the transaction writes, or else the first that it deletes with a range.
     pub(crate) fn first_write_in(&self, range: &KeyRange) -> Option<Bytes> {
-        self.inner
-            .buffer
-            .lock()
-            .writes_in(range)
-            .into_iter()
-            .next()
-            .map(|(key, _)| key)
+        let buffer = self.inner.buffer.lock();
+        match buffer.writes_in(range).into_iter().next() {
+            Some((key, _)) => Some(key),
+            None => buffer.deleted().first_key_in(range),
+        }
     }
 
     /// Ends the transaction without a commit. Fails if the closure's result may depend on a wrong value, such as one
@@ -352,6 +390,12 @@ impl Txn {
     /// timestamp of the reads, or 0 if there were no reads.
     pub(super) async fn commit(&self, until: Instant) -> Result<Timestamp> {
         let reader = &self.inner.reader;
+        let prepared = self.inner.buffer.lock().prepare_deletions();
+        if let Err(error) = prepared {
+            // As with an error of the closure, this error is final only if the reads were valid.
+            self.abandon().await?;
+            return Err(error);
+        }
         let (reads, writes) = self.inner.buffer.lock().keys();
         let mut commit = self.inner.buffer.lock().end();
         let read_ts = reader.end(commit.as_mut(), &writes).await?;
@@ -414,7 +458,9 @@ impl Txn {
         // These are the values that lookups in a unique index have not found.
         let depends_on_absent_values = !commit.absent_values.is_empty();
         let lock_count = key_count + commit.read_ranges.len();
-        locks_contended_keys && !depends_on_absent_values && lock_count <= limits::MAX_TXN_LOCKS
+        // No attempt locks its deleted ranges before the commit.
+        let can_lock_all = commit.delete_ranges.is_empty() && lock_count <= limits::MAX_TXN_LOCKS;
+        locks_contended_keys && !depends_on_absent_values && can_lock_all
     }
 
     /// Sets the start timestamp of a commit, and the timestamp at which its leases are read.

@@ -199,13 +199,24 @@ class TableTxn(_TableReader[K, V]):
     def delete_prefix(self, prefix: tuple[object, ...]) -> int:
         """Deletes the rows whose keys begin with these elements when the transaction commits. Returns their number.
 
-        Each row counts towards the size of the transaction.
+        Each row is read, and counts towards the size of the transaction. `delete_range` has no such limit.
         """
         count = 0
         for record in self._source.scan(self._table._select(prefix)):
             self._source.delete(record.key)
             count += 1
         return count
+
+    def delete_range(
+        self,
+        prefix: tuple[object, ...] = (),
+        *,
+        start: K | tuple[object, ...] | None = None,
+        end: K | tuple[object, ...] | None = None,
+    ) -> None:
+        """Deletes the rows that `scan` would select without reading them, like `Txn.delete_range`."""
+        _, low, high = _convert.key_range(**self._table._range(prefix, start, end))
+        self._source.delete_range(low, high)
 
 
 class TableQuery(Generic[K, V]):

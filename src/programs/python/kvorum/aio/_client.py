@@ -331,7 +331,7 @@ class Client:
         """Deletes the keys that `scan` would return for a prefix, and returns their number. `b""` selects all keys.
 
         This is not a transaction: it deletes up to 1,000 keys at a time, and the deadline applies to each step. Keys
-        that are created after the call began are kept.
+        that are created after the call began are kept. `Txn.delete_prefix` deletes keys atomically.
 
         Raises:
             Error: As for `scan` and `delete`. Some keys may have been deleted: repeat the call to delete the rest.

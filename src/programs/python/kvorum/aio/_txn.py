@@ -20,7 +20,7 @@ class Txn:
     Writes are buffered until the commit, so they return at once and never raise `UndeterminedError`: `Client.transact`
     raises the errors of the commit. After the attempt has ended, all calls raise `InvalidError`.
 
-    A transaction that writes is limited to 10,000 different keys that it reads or writes, 1,000 scanned
+    A transaction that writes is limited to 10,000 different keys that it reads or writes, 1,000 scanned or deleted
     ranges, 16 MiB of keys and values, and 100 operations on sagas and workflows. Beyond a limit, the call or the commit
     raises `InvalidError`.
     """
@@ -224,6 +224,31 @@ class Txn:
             InvalidError: The key is empty or exceeds 4,096 bytes, or the transaction is read-only or too large.
         """
         self._native.delete(_convert.key(key))
+
+    def delete_prefix(self, prefix: Key) -> None:
+        """Like `delete_range`, for the keys that `scan` would return for a prefix. `b""` selects all keys."""
+        packed, start, end = _convert.key_range(prefix)
+        if isinstance(prefix, tuple):
+            self._native.delete_range(start, end)
+        else:
+            self._native.delete_prefix(packed)
+
+    def delete_range(self, start: Key, end: Key | None) -> None:
+        """Deletes all keys that are in a range when the transaction commits, however many there are.
+
+        The range is not read, so changes in it cause no conflict. The deletion replaces the transaction's earlier
+        writes in the range. Later writes are kept, and later reads see only these. Each key that is written into a
+        deleted range divides it in two, and both parts count towards the limit of 1,000 ranges.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound, or `None` for all keys from `start` on.
+
+        Raises:
+            InvalidError: The range is reversed, a bound exceeds 4,097 bytes, or the transaction is read-only.
+            DeniedError: From the commit, if the caller may not write the whole range.
+        """
+        self._native.delete_range(_convert.key(start), None if end is None else _convert.key(end))
 
     def add(self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None) -> None:
         """Adds to a counter when the transaction commits. It doesn't read the key, so additions don't conflict.
