@@ -11,4 +11,5 @@ mod range_deletions;
 mod reads;
 mod services;
 mod shared_keys;
+mod snapshot_reads;
 mod transactions;

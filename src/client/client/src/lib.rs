@@ -126,8 +126,8 @@ pub use saga::{
     SagaStarted, SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution,
     Task, WorkerStats,
 };
-pub use table::{Table, TableClient, TableScan, TableTxn, TypedRecord};
-pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan};
+pub use table::{Table, TableClient, TableScan, TableSnapshot, TableTxn, TypedRecord};
+pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TxnSnapshot};
 pub use workflows::WorkflowAction;
 
 // Types from other crates that appear in the signatures of this crate.

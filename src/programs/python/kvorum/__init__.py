@@ -14,8 +14,8 @@ from ._blocking._client import Client, Consumer, connect
 from ._blocking._indexes import Indexes, Query
 from ._blocking._leases import Leases
 from ._blocking._sagas import Sagas, SagaWorker
-from ._blocking._tables import TableClient, TableQuery, TableTxn
-from ._blocking._txn import Txn
+from ._blocking._tables import TableClient, TableQuery, TableSnapshot, TableTxn
+from ._blocking._txn import Txn, TxnSnapshot
 from ._table import Table, TableItem, TablePage, TableRecord
 from ._types import (
     Change,
@@ -89,10 +89,12 @@ __all__ = [
     "TablePage",
     "TableQuery",
     "TableRecord",
+    "TableSnapshot",
     "TableTxn",
     "Task",
     "TooOldError",
     "Txn",
+    "TxnSnapshot",
     "UnavailableError",
     "UndeterminedError",
     "Value",

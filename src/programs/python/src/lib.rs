@@ -44,6 +44,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<stream::NativeStream>()?;
     module.add_class::<testing::NativeTestStore>()?;
     module.add_class::<txn::NativeTxn>()?;
+    module.add_class::<txn::NativeTxnSnapshot>()?;
     module.add_function(wrap_pyfunction!(connection::connect, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::pause, module)?)?;
     module.add_function(wrap_pyfunction!(warnings::take_warnings, module)?)?;

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
-use kvorum::client::{LeaseId, TransactionBuilder, Txn, WorkflowAction};
+use kvorum::client::{LeaseId, TransactionBuilder, Txn, TxnSnapshot, WorkflowAction};
 use kvorum::types::KeyRange;
 use kvorum::{Error, Result};
 use pyo3::prelude::*;
@@ -66,6 +66,11 @@ impl NativeTxn {
             let records = txn.get_many(keys.clone()).await?;
             Ok(convert::records(keys, records))
         })
+    }
+
+    fn snapshot(&self) -> PyResult<NativeTxnSnapshot> {
+        self.0
+            .with(|txn| Ok(NativeTxnSnapshot(InRuntime::new(txn.snapshot()))))
     }
 
     fn get_many_for_update(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
@@ -172,5 +177,32 @@ impl NativeTxn {
     ) -> PyResult<()> {
         let action = WorkflowAction::complete_activity(id, task_token);
         self.workflow(action, namespace, payloads)
+    }
+}
+
+#[pyclass(frozen, name = "TxnSnapshot", module = "kvorum._native")]
+pub struct NativeTxnSnapshot(InRuntime<TxnSnapshot>);
+
+#[pymethods]
+impl NativeTxnSnapshot {
+    fn get_many(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
+        self.0.call(|snapshot| async move {
+            let records = snapshot.get_many(keys.clone()).await?;
+            Ok(convert::records(keys, records))
+        })
+    }
+
+    fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0
+            .call(|snapshot| async move { snapshot.counter(key).await })
+    }
+
+    fn scan(&self, range: RangeTuple, reverse: bool, limit: Option<u64>) -> PyResult<NativeStream> {
+        let options = convert::scan_options(range, reverse, limit);
+        self.0.with(|snapshot| {
+            Ok(NativeStream::new(
+                snapshot.scan(options).map_ok(convert::row),
+            ))
+        })
     }
 }

@@ -118,3 +118,25 @@ def test_a_conflict_has_its_key_and_reason(client: kvorum.Client, aio_client: kv
     with pytest.raises(kvorum.ConflictError) as caught:
         asyncio.run(aio_client.transact(scanning_body, max_attempts=1))
     assert (caught.value.key, caught.value.reason) == (kvorum.tuples.pack(("row", 7)), "changed")
+
+
+def test_snapshot_reads_see_own_writes_and_never_conflict(client: kvorum.Client, aio_client: kvorum.aio.Client) -> None:
+    stock = kvorum.Table("stock", str, int)
+
+    def body(txn: kvorum.Txn) -> object:
+        txn.add("used", 1)
+        snapshot = txn.snapshot()
+        seen = (snapshot.counter("used"), snapshot.get_json("used"), snapshot.table(stock).get("lamp"))
+        client.add("used", 10)
+        client.table(stock).put("lamp", 3)
+        return seen
+
+    async def scanning_body(txn: kvorum.aio.Txn) -> object:
+        rows = await txn.snapshot().table(stock).scan().all()
+        await aio_client.table(stock).put("desk", 1)
+        txn.put("copy", "")
+        return rows
+
+    assert client.transact(body, max_attempts=1).value == (1, 1, None)
+    assert client.counter("used") == 11
+    assert asyncio.run(aio_client.transact(scanning_body, max_attempts=1)).value == [("lamp", 3)]

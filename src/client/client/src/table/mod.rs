@@ -3,12 +3,14 @@
 mod client;
 mod scan;
 mod schema;
+mod snapshot;
 mod txn;
 mod update;
 
 pub use client::{TableClient, TypedRecord};
 pub use scan::TableScan;
 pub use schema::Table;
+pub use snapshot::TableSnapshot;
 pub use txn::TableTxn;
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod lookup;
 mod reader;
 mod scan;
 mod skip_locked;
+mod snapshot;
 mod txn;
 
 use std::time::Duration;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use scan::TxnScan;
+pub use snapshot::TxnSnapshot;
 pub use txn::Txn;
 
 use crate::Client;

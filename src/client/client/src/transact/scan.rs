@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 
 use super::buffer::{self, BufferedWrite};
-use super::txn::{Txn, TxnInner};
+use super::txn::{ReadCheck, Txn, TxnInner};
 use crate::kv::scan::RowBudget;
 use crate::{Client, Row, ScanOptions};
 use kvorum_types::{Error, KeyRange, Result, key_after};
@@ -48,18 +48,19 @@ impl Stream for TxnScan {
     }
 }
 
-/// A scan that is registered in the transaction's buffer.
+/// A scan with the transaction's writes at its beginning.
 struct BegunScan {
     range: KeyRange,
-    /// The scan's index in the buffer, under which the part of the range that was read is recorded.
-    scan: usize,
+    /// The scan's index in the buffer, under which the part of the range that was read is recorded. `None` if the
+    /// scan is not validated.
+    scan: Option<usize>,
     /// The parts of `range` that the transaction has not deleted, in the order of the scan.
     stored_parts: Vec<KeyRange>,
     merger: ScanMerger,
 }
 
 /// Registers a scan, and copies the transaction's writes in its range. Returns `None` if the range is empty.
-fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<BegunScan>> {
+fn begin(inner: &TxnInner, options: &ScanOptions, check: ReadCheck) -> Result<Option<BegunScan>> {
     if options.at.is_some() {
         return Err(Error::invalid(
             "a scan within a transaction reads at the transaction's start timestamp: leave `at` out, or use \
@@ -88,7 +89,7 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<BegunScan>> {
     if options.reverse {
         stored_parts.reverse();
     }
-    let scan = buffer.begin_scan();
+    let scan = (check == ReadCheck::Validated).then(|| buffer.begin_scan());
     Ok(Some(BegunScan {
         range,
         scan,
@@ -97,12 +98,21 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<BegunScan>> {
     }))
 }
 
-fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result<Row>> + Send {
+fn rows(
+    inner: Arc<TxnInner>,
+    options: ScanOptions,
+    check: ReadCheck,
+) -> impl Stream<Item = Result<Row>> + Send {
     // Begin outside the stream, so that writes between this call and the first poll are not included.
-    let begun = begin(&inner, &options);
+    let begun = begin(&inner, &options, check);
     async_stream::try_stream! {
         let Some(BegunScan { range, scan, stored_parts, mut merger }) = begun? else { return };
         let check_open = || inner.buffer.lock().check_open();
+        let record_scanned = |scanned: KeyRange| {
+            if let Some(scan) = scan {
+                inner.buffer.lock().record_scanned(scan, scanned);
+            }
+        };
         check_open()?;
         let at = inner.reader.start_ts().await?;
 
@@ -120,15 +130,14 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
             // its writes, and merging would apply an addition twice. So fail instead.
             check_open()?;
             if merger.own.is_empty() && merger.stored.is_none() {
-                inner.buffer.lock().record_scanned(scan, range.clone());
+                record_scanned(range.clone());
                 break;
             }
 
             let Some(row) = merger.next_row()? else { continue };
             // Record the row even if it exceeds the byte limit and is not returned. The scan then ends
             // because of this row, so a change to the row must be a conflict.
-            let scanned = scanned_range(&range, &row.key, options.reverse);
-            inner.buffer.lock().record_scanned(scan, scanned);
+            record_scanned(scanned_range(&range, &row.key, options.reverse));
             if !limits.admit(&row) {
                 break;
             }
@@ -225,8 +234,12 @@ impl Txn {
     /// If the options are invalid or contain a timestamp, the stream yields only an error. Read it inside the
     /// transaction's closure: afterwards, it fails with `Invalid`.
     pub fn scan(&self, options: ScanOptions) -> TxnScan {
+        self.scan_rows(options, ReadCheck::Validated)
+    }
+
+    pub(super) fn scan_rows(&self, options: ScanOptions, check: ReadCheck) -> TxnScan {
         TxnScan {
-            rows: Box::pin(rows(Arc::clone(&self.inner), options)),
+            rows: Box::pin(rows(Arc::clone(&self.inner), options, check)),
         }
     }
 }

@@ -29,6 +29,13 @@ pub struct Txn {
     pub(super) inner: Arc<TxnInner>,
 }
 
+/// Whether the commit checks that the data of a read is unchanged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadCheck {
+    Validated,
+    Unvalidated,
+}
+
 pub(super) struct TxnInner {
     pub(super) reader: TxnReader,
     pub(super) buffer: Mutex<TxnBuffer>,
@@ -162,6 +169,14 @@ impl Txn {
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Record>>> {
+        self.read_keys(keys, ReadCheck::Validated).await
+    }
+
+    pub(super) async fn read_keys<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        check: ReadCheck,
+    ) -> Result<Vec<Option<Record>>> {
         let keys: Vec<_> = keys
             .into_iter()
             .map(|key| Bytes::copy_from_slice(key.as_ref()))
@@ -178,13 +193,17 @@ impl Txn {
                 to_read.push(key.clone());
             }
         }
-        let may_write = self.inner.buffer.lock().may_write();
+        // A read that can't conflict needs no locks, like one in a read-only transaction.
+        let is_validated = check == ReadCheck::Validated;
+        let may_write = is_validated && self.inner.buffer.lock().may_write();
         let stored = if to_read.is_empty() {
             Vec::new()
         } else {
             self.inner.reader.read(&to_read, may_write).await?
         };
-        self.inner.buffer.lock().record_reads(&to_read)?;
+        if is_validated {
+            self.inner.buffer.lock().record_reads(&to_read)?;
+        }
 
         // Apply the own writes to the stored records.
         let mut stored = stored.into_iter();

@@ -10,7 +10,7 @@ from .._table import K, Table, V
 from .._types import Committed, Expiry, Key, Record, Value
 from ._calls import Stream, finish
 from ._driver import invoke
-from ._tables import TableTxn
+from ._tables import TableSnapshot, TableTxn
 
 T = TypeVar("T")
 
@@ -32,6 +32,10 @@ class Txn:
     def table(self, table: Table[K, V]) -> TableTxn[K, V]:
         """Returns this transaction's view of a typed table."""
         return TableTxn(self, table)
+
+    def snapshot(self) -> "TxnSnapshot":
+        """Returns a view for reads that the commit doesn't validate. Use it for values that may be outdated by then."""
+        return TxnSnapshot(self._native.snapshot())
 
     def get(self, key: Key) -> Record | None:
         """Reads a key. If another transaction changes it before this one commits its writes, this one is retried.
@@ -339,6 +343,51 @@ class Txn:
         """
         payloads = [_convert.workflow_payload(result)]
         self._native.complete_activity(namespace, workflow_id, _convert.value(task_token), payloads)
+
+
+class TxnSnapshot:
+    """The reads of a transaction that never cause a conflict, from `Txn.snapshot`.
+
+    They have the same results and errors as the reads of `Txn`, and include the transaction's own writes. But the
+    commit doesn't check whether the keys have changed, so these reads are not serializable with the transaction's
+    writes. They don't count towards the limits of the transaction.
+    """
+
+    def __init__(self, native: _native.TxnSnapshot) -> None:
+        self._native = native
+
+    def table(self, table: Table[K, V]) -> TableSnapshot[K, V]:
+        """Returns a view of a typed table for reads that the commit doesn't validate."""
+        return TableSnapshot(self, table)
+
+    def get(self, key: Key) -> Record | None:
+        """Like `Txn.get`, without a conflict check."""
+        return (self.get_many([key]))[0]
+
+    def get_json(self, key: Key) -> Any:
+        """Like `Txn.get_json`, without a conflict check."""
+        record = self.get(key)
+        return None if record is None else record.json()
+
+    def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
+        """Like `Txn.get_many`, without a conflict check."""
+        return [_convert.record(found) for found in finish(self._native.get_many(_convert.keys(keys)))]
+
+    def counter(self, key: Key) -> int:
+        """Like `Txn.counter`, without a conflict check."""
+        return finish(self._native.counter(_convert.key(key)))
+
+    def scan(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Stream[Record]:
+        """Like `Txn.scan`, without a conflict check."""
+        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), _convert.new_record)
 
 
 def run_attempts(

@@ -5,8 +5,8 @@ from ._client import Client, Consumer, connect
 from ._indexes import Indexes, Query
 from ._leases import Leases
 from ._sagas import Sagas, SagaWorker
-from ._tables import TableClient, TableQuery, TableTxn
-from ._txn import Txn
+from ._tables import TableClient, TableQuery, TableSnapshot, TableTxn
+from ._txn import Txn, TxnSnapshot
 
 __all__ = [
     "Client",
@@ -19,7 +19,9 @@ __all__ = [
     "Stream",
     "TableClient",
     "TableQuery",
+    "TableSnapshot",
     "TableTxn",
     "Txn",
+    "TxnSnapshot",
     "connect",
 ]

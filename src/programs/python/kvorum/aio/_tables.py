@@ -12,13 +12,13 @@ from ._indexes import Query
 
 if TYPE_CHECKING:
     from ._client import Client
-    from ._txn import Txn
+    from ._txn import Txn, TxnSnapshot
 
 
 class _TableReader(Generic[K, V]):
     """The reads that are the same inside and outside a transaction."""
 
-    def __init__(self, source: "Client | Txn", table: Table[K, V]) -> None:
+    def __init__(self, source: "Client | Txn | TxnSnapshot", table: Table[K, V]) -> None:
         if not isinstance(table, Table):
             raise _convert.wrong_type("a table", "a kvorum.Table", table)
         self._source, self._table = source, table
@@ -31,11 +31,6 @@ class _TableReader(Generic[K, V]):
         """Like `get`, but also returns the version and the timestamps."""
         record = await self._source.get(self._table.key(key))
         return None if record is None else TableRecord(self._table.decode_value(record.key, record.value), record)
-
-    async def lookup(self, index: str, *values: Scalar) -> tuple[K, V] | None:
-        """Returns the key and the value of the row with a unique value, like `Client.lookup`."""
-        record = await self._source.lookup(index, *values)
-        return None if record is None else self._table._row(record)
 
     async def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Reads up to 10,000 values at one timestamp, and returns them in the order of the keys."""
@@ -66,7 +61,22 @@ class _TableReader(Generic[K, V]):
         return records._map(self._table._row)
 
 
-class TableClient(_TableReader[K, V]):
+class TableSnapshot(_TableReader[K, V]):
+    """The reads of `TableTxn` without a conflict check, from `TxnSnapshot.table`."""
+
+
+class _IndexedTableReader(_TableReader[K, V]):
+    """The reads of a source that can also use unique indexes."""
+
+    _source: "Client | Txn"
+
+    async def lookup(self, index: str, *values: Scalar) -> tuple[K, V] | None:
+        """Returns the key and the value of the row with a unique value, like `Client.lookup`."""
+        record = await self._source.lookup(index, *values)
+        return None if record is None else self._table._row(record)
+
+
+class TableClient(_IndexedTableReader[K, V]):
     """The calls for one table, from `Client.table`. They have the limits and errors of the calls of `Client`.
 
     In addition, a key of another type raises `TypeError`, and a value of another type `ValueError`. Reading a row that
@@ -125,7 +135,7 @@ class TableClient(_TableReader[K, V]):
         return await self._source.delete_prefix(self._table._select(prefix))
 
 
-class TableTxn(_TableReader[K, V]):
+class TableTxn(_IndexedTableReader[K, V]):
     """A transaction's view of one table, from `Txn.table`. Its calls fail like those of `Txn` and `TableClient`."""
 
     _source: "Txn"
