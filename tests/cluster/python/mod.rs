@@ -70,6 +70,15 @@ async fn clients_survive_forks_and_report_denied_access() {
     ]));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages: run scripts/test --all"]
+async fn timeouts_hold_while_the_node_is_frozen() {
+    let python = interpreter();
+    let cluster = Cluster::start(1, 1).await;
+    let mut outage = script(&python, "tests/cluster/python/outage.py", &cluster);
+    output(outage.arg(cluster.nodes[0].pid().to_string()));
+}
+
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn mypy_accepts_the_package_and_the_examples() {

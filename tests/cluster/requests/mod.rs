@@ -5,6 +5,7 @@ mod bad_commits;
 mod bad_input;
 mod evaluation;
 mod export;
+mod key_waits;
 mod library;
 mod locking_reads;
 mod range_deletions;

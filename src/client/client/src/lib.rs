@@ -40,7 +40,8 @@
 //! - Change several keys atomically: [`transact`](Client::transact), or [`batch`](Client::batch) if the
 //!   steps are known in advance.
 //! - Store your own types in typed tables: [`Table`].
-//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers).
+//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers),
+//!   [`wait_for_change`](Client::wait_for_change).
 //! - Maintain a read model: [`projection`](Client::projection).
 //! - Copy keys to another system: [`sink`](Client::sink).
 //! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query), [`lookup`](Client::lookup).
@@ -93,8 +94,8 @@ use std::time::Duration;
 
 pub use builder::ClientBuilder;
 pub use changes::{
-    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized,
-    Since, SubscribeOptions, TransactionPart, TransactionParts,
+    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, KeyWait, NamedConsumers,
+    Oversized, Since, SubscribeOptions, TransactionPart, TransactionParts,
 };
 pub use cluster::{ClusterInfo, NodeCondition, NodeInfo, ShardInfo};
 pub use index::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use kvorum::client::{Expect, Lease, LeaseId, Timestamp};
+use kvorum::client::{Expect, KeyWait, Lease, LeaseId, Timestamp};
 use kvorum::types::KeyRange;
 use pyo3::prelude::*;
 
@@ -212,6 +212,27 @@ impl NativeClient {
         let options = changes::options(ranges, since)?;
         self.0
             .with(|client| Ok(changes::events(client.subscribe(options)?, self.0.closed())))
+    }
+
+    /// The call returns whether the key has changed in time, and if so, its record.
+    fn wait_for_change(
+        &self,
+        key: Vec<u8>,
+        seen: Option<u64>,
+        timeout_ms: u64,
+    ) -> PyResult<NativeCall> {
+        let closed = self.0.closed().clone();
+        let timeout = Duration::from_millis(timeout_ms);
+        self.0.spawn(|client| async move {
+            let waiting = client.wait_for_change(key.clone(), seen.map(Timestamp), timeout);
+            let ended = closed.run_until_cancelled(waiting).await;
+            Ok(match ended.ok_or_else(closed_error)?? {
+                KeyWait::Changed(record) => {
+                    (true, record.map(|record| convert::record(key, record)))
+                }
+                KeyWait::TimedOut => (false, None),
+            })
+        })
     }
 
     fn consumer(

@@ -8,6 +8,7 @@ mod long_polls;
 mod parts;
 mod shard_request;
 mod subscriber;
+mod wait;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,6 +28,7 @@ use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
 
 pub use consumer::{Consumer, ConsumerStatus, NamedConsumers};
 pub use parts::{TransactionPart, TransactionParts};
+pub use wait::KeyWait;
 
 /// The maximum number of batches of events that are buffered for the application.
 const BUFFERED_BATCHES: usize = 2;

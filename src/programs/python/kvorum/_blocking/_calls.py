@@ -2,12 +2,13 @@
 """Calls and streams of the native module."""
 
 import threading
+import time
 import warnings
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from .. import _native
+from .. import _convert, _native
 from ..errors import Error, IncompleteResultsWarning
 from ._driver import wait
 
@@ -57,13 +58,34 @@ class Stream(Generic[T]):
             self._error = error
             raise
 
-    def _fetch_items(self) -> None:
+    def next(self, *, timeout_s: float) -> T | None:
+        """Returns the next item, or `None` at the end of the stream. Waits at most `timeout_s`, even during an outage.
+
+        Raises:
+            TimeoutError: No item has arrived in time. The stream can still be read, and has lost no items.
+            ValueError: `timeout_s` is not from 0 to 1e9.
+            Error: The scan, query or subscription failed.
+        """
+        deadline = time.monotonic() + _convert.milliseconds("timeout_s", timeout_s) / 1000
+        try:
+            while not self._items and self._error is None:
+                self._fetch_items(deadline)
+            return self.__next__()
+        except StopIteration:
+            return None
+        except TimeoutError:
+            raise TimeoutError(f"no item has arrived within {timeout_s} s: call again to keep waiting") from None
+        except Error as error:
+            self._error = error
+            raise
+
+    def _fetch_items(self, deadline: float | None = None) -> None:
         if not self._fetching.acquire(blocking=False):
             raise RuntimeError("another task or thread is already reading from this stream")
         try:
             # After an interruption, continue the same fetch, so that its items are not lost.
             self._fetch = self._fetch or self._native.next(BATCH_ITEMS)
-            items = wait(self._fetch)
+            items = wait(self._fetch, deadline)
             self._fetch = None
             if not items:
                 raise StopIteration

@@ -482,8 +482,8 @@ class Client:
     def subscribe(self, *prefixes: Key, since: Since = "now") -> Stream[Event]:
         """Returns an endless stream of changes: each transaction once, as a whole and in commit order.
 
-        The stream has no deadline, and retries while a shard is unavailable. Either this call or the stream raises the
-        errors below.
+        The stream has no deadline, and retries while a shard is unavailable. To limit a wait, use `Stream.next`. Either
+        this call or the stream raises the errors below.
 
         Args:
             *prefixes: Up to 100 key prefixes, as in `scan`. Without any, all keys are selected.
@@ -500,6 +500,32 @@ class Client:
         # The stream starts in the background. With a timestamp, it includes all writes after this call.
         start = self.timestamp() if since == "now" else since
         return Stream(self._native.subscribe(ranges, start), _convert.event)
+
+    def wait_for_change(self, key: Key, seen: int | None, *, timeout_s: float) -> Record | None:
+        """Waits until a key no longer has the version that the caller has seen, and returns its current record.
+
+        If the key has already changed, the call returns after one read. It can skip versions that are quickly replaced
+        or deleted: to receive every change, use `subscribe`.
+
+        Args:
+            key: A string, bytes or a tuple, of 1 to 4,096 bytes when encoded.
+            seen: The `Record.commit_ts` of that version, or `None` to wait until the key exists.
+            timeout_s: The time limit in seconds, which replaces the client's deadline, and includes the first read.
+                Until then, the call retries while the cluster is unavailable.
+
+        Returns:
+            The record, or `None` if the key no longer exists.
+
+        Raises:
+            TimeoutError: No other version was seen in time. During an outage, the key may still have changed.
+            InvalidError: The key is empty or too long, or the client was closed.
+            ValueError: `timeout_s` is not from 0 to 1e9.
+        """
+        timeout_ms = _convert.milliseconds("timeout_s", timeout_s)
+        has_changed, record = finish(self._native.wait_for_change(_convert.key(key), seen, timeout_ms))
+        if not has_changed:
+            raise TimeoutError(f"no change of the key {key!r} was seen within {timeout_s} s: call again to keep waiting")
+        return _convert.record(record)
 
     def consumer(self, name: str, *prefixes: Key, since: Since = "now", reset: bool = False) -> "Consumer":
         """Opens or creates a named subscription whose cursor the cluster stores.

@@ -2,8 +2,10 @@
 
 import contextvars
 import inspect
+import math
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -16,22 +18,28 @@ T = TypeVar("T")
 SIGNAL_INTERVAL_MS = 50
 
 
-def wait(call: Call[T]) -> T:
-    """Returns the result of the call. After an interruption, the call can be waited for again."""
+def wait(call: Call[T], deadline: float | None = None) -> T:
+    """Returns the result of the call. After an interruption or a timeout, the call can be waited for again.
+
+    Raises `TimeoutError` when `time.monotonic` reaches `deadline`.
+    """
     while True:
         log_warnings()
-        if (ready := _wait_once(call)) is not None:
+        left_s = math.inf if deadline is None else max(deadline - time.monotonic(), 0)
+        if (ready := _wait_once(call, left_s)) is not None:
             # The result is in a tuple, because it may be None itself.
             return ready[0]
+        if left_s == 0:
+            raise TimeoutError
 
 
-def _wait_once(call: Call[T]) -> tuple[T] | None:
+def _wait_once(call: Call[T], left_s: float) -> tuple[T] | None:
     if "gevent" in sys.modules:
         from . import _gevent
 
         if _gevent.is_active():
-            return _gevent.wait_once(call)
-    return call.wait(SIGNAL_INTERVAL_MS)
+            return _gevent.wait_once(call, left_s)
+    return call.wait(math.ceil(min(SIGNAL_INTERVAL_MS, left_s * 1000)))
 
 
 def invoke(function: Callable[..., T], *arguments: object) -> T:

@@ -48,7 +48,7 @@ def is_active() -> bool:
     return gevent.monkey.is_module_patched("socket") and current is not gevent.get_hub()
 
 
-def wait_once(call: Call[T]) -> tuple[T] | None:
+def wait_once(call: Call[T], timeout_s: float) -> tuple[T] | None:
     """Like `Call.wait`, but lets other greenlets run."""
     # Let them run even if all calls of this greenlet finish at once.
     gevent.sleep(0)
@@ -60,7 +60,7 @@ def wait_once(call: Call[T]) -> tuple[T] | None:
     waiters.events[token] = ended = gevent.event.Event()
     try:
         if (ready := call.poll(waiters.notifier, token)) is None:
-            ended.wait(WARNING_INTERVAL_S)
+            ended.wait(min(timeout_s, WARNING_INTERVAL_S))
         return ready
     finally:
         del waiters.events[token]

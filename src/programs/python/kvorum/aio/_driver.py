@@ -5,6 +5,7 @@ Rust's threads never run Python code. They report a finished call through a sock
 
 import asyncio
 import inspect
+import time
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
@@ -42,19 +43,27 @@ class Waiters:
 _waiters: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Waiters] = weakref.WeakKeyDictionary()
 
 
-async def wait(call: Call[T]) -> T:
-    """Returns the result of the call. After a cancellation, the call continues."""
+async def wait(call: Call[T], deadline: float | None = None) -> T:
+    """Returns the result of the call. After a cancellation or a timeout, the call continues.
+
+    Raises `TimeoutError` when `time.monotonic` reaches `deadline`.
+    """
     loop = asyncio.get_running_loop()
     waiters = _waiters.get(loop) or _waiters.setdefault(loop, Waiters(loop))
     # Let other tasks run even if all calls of this task finish at once.
     await asyncio.sleep(0)
     token = id(call)
     while (ready := call.poll(waiters.notifier, token)) is None:
+        if deadline is not None and time.monotonic() >= deadline:
+            raise TimeoutError
         waiters.futures[token] = loop.create_future()
         try:
             if not waiters.has_timer:
                 waiters.watch_warnings()
-            await waiters.futures[token]
+            if deadline is None:
+                await waiters.futures[token]
+            else:
+                await asyncio.wait([waiters.futures[token]], timeout=deadline - time.monotonic())
         finally:
             del waiters.futures[token]
     # The result is in a tuple, because it may be None itself.
