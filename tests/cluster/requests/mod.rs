@@ -8,6 +8,7 @@ mod export;
 mod key_waits;
 mod library;
 mod locking_reads;
+mod prefixed_tables;
 mod range_deletions;
 mod reads;
 mod services;

@@ -127,7 +127,9 @@ pub use saga::{
     SagaStarted, SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution,
     Task, WorkerStats,
 };
-pub use table::{Table, TableClient, TableScan, TableSnapshot, TableTxn, TypedRecord};
+pub use table::{
+    PrefixedTable, Table, TableClient, TableScan, TableSnapshot, TableTxn, TypedRecord,
+};
 pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TxnSnapshot};
 pub use workflows::WorkflowAction;
 

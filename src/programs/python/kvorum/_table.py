@@ -1,5 +1,6 @@
 """The name and the types of a table, and the encoding of its rows."""
 
+import copy
 import json
 from dataclasses import dataclass
 from datetime import date
@@ -81,7 +82,8 @@ class Table(Generic[K, V]):
             raise _convert.wrong_type("the name of a table", "str", name)
         if "\0" in name:
             raise ValueError(f"the name of a table must not contain a zero byte, but is {name!r}")
-        self.name, self.prefix = name, (name,)
+        self.name = name
+        self.prefix: tuple[tuples.Element, ...] = (name,)
         self._is_composite = tuple in (key_type, get_origin(key_type))
         self._key_types = get_args(key_type) if self._is_composite else (key_type,)
         if not self._key_types or ... in self._key_types or isinstance(key_type, tuple):
@@ -89,7 +91,22 @@ class Table(Generic[K, V]):
         self._value_type = value_type
 
     def __repr__(self) -> str:
-        return f"Table({self.name!r})"
+        outer = self.prefix[:-1]
+        return f"Table({self.name!r}).under({outer!r})" if outer else f"Table({self.name!r})"
+
+    def under(self, prefix: tuple[object, ...]) -> "Table[K, V]":
+        """Returns this table under a prefix, such as `("tenants", 7)`. Its keys begin with the elements of `prefix`.
+
+        Raises:
+            TypeError: `prefix` is not a tuple, or one of its elements can't be part of a key.
+        """
+        if not isinstance(prefix, tuple):
+            raise _convert.wrong_type("a prefix", 'a tuple, such as ("tenants", 7)', prefix)
+        table = copy.copy(self)
+        table.prefix = (*map(_key_element, prefix), *self.prefix)
+        # Reject unsuitable elements now, and not at the first use.
+        tuples.pack(table.prefix)
+        return table
 
     def key(self, key: K) -> tuple[tuples.Element, ...]:
         """Returns the stored key of a row, for the calls without types.
@@ -112,11 +129,11 @@ class Table(Generic[K, V]):
         stored: Any = key
         try:
             stored = tuples.unpack(key)
-            pairs = zip(self._key_adapters, stored[1:], strict=True)
+            pairs = zip(self._key_adapters, stored[len(self.prefix) :], strict=True)
             elements: Any = tuple(adapter.validate_python(element) for adapter, element in pairs)
             # The validation converts types, so "1" would be mistaken for the key 1.
-            if tuples.pack((self.name, *map(_key_element, elements))) != key:
-                raise ValueError("the key has another name or other types")
+            if tuples.pack((*self.prefix, *map(_key_element, elements))) != key:
+                raise ValueError("the key has another prefix, another name or other types")
         except (InvalidError, ValueError) as error:
             raise CorruptError(str(self._wrong_key(stored))) from error
         decoded: K = elements if self._is_composite else elements[0]
@@ -202,7 +219,9 @@ class Table(Generic[K, V]):
 
     def _wrong_key(self, key: object) -> TypeError:
         types = ", ".join(getattr(element, "__name__", str(element)) for element in self._key_types)
-        return TypeError(f"{key!r} doesn't match the keys of table {self.name!r}, which consist of ({types})")
+        outer = self.prefix[:-1]
+        table = f"{self.name!r} under {outer!r}" if outer else repr(self.name)
+        return TypeError(f"{key!r} doesn't match the keys of table {table}, which consist of ({types})")
 
     @with_gate
     def _select(self, elements: tuple[object, ...]) -> tuple[tuples.Element, ...]:
@@ -211,7 +230,8 @@ class Table(Generic[K, V]):
             raise _convert.wrong_type("a prefix", 'a tuple, such as ("ada",)', elements)
         try:
             pairs = zip(self._key_adapters[: len(elements)], elements, strict=True)
-            return self.name, *(_key_element(adapter.validate_python(one, strict=True)) for adapter, one in pairs)
+            checked = [adapter.validate_python(one, strict=True) for adapter, one in pairs]
+            return *self.prefix, *map(_key_element, checked)
         except ValueError as error:
             raise self._wrong_key(elements) from error
 

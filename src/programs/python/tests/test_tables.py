@@ -212,3 +212,24 @@ def test_an_update_loses_nothing_through_conversions_or_validators(client):
     assert '"old"' not in renamed
     with pytest.raises(kvorum.InvalidError, match=r"\$\.lines"):
         rename('{"name":"a","lines":[{"gift":true}]}')
+
+
+def test_tables_under_prefixes_are_separate(client: kvorum.Client, aio_client: kvorum.aio.Client) -> None:
+    first, second = STOCK.under(("tenants", 1)), STOCK.under((2,)).under(("tenants",))
+    for count, table in enumerate([STOCK, first, second]):
+        client.table(table).put("lamp", count)
+    assert client.get_json(("tenants", 2, "stock", "lamp")) == 2
+    assert client.table(first).scan().all() == [("lamp", 1)]
+    client.indexes.ensure("counts", "unique", prefix=second.prefix, on="count=$")
+    assert client.table(second).lookup("counts", 2) == ("lamp", 2)
+
+    async def clear(txn: kvorum.aio.Txn) -> None:
+        txn.table(first).delete_range()
+
+    asyncio.run(aio_client.transact(clear))
+    assert [client.table(table).get("lamp") for table in [STOCK, first, second]] == [0, None, 2]
+    with pytest.raises(kvorum.CorruptError, match=r"under \('tenants', 1\)"):
+        first.decode_key(kvorum.tuples.pack(second.key("lamp")))
+    for prefix in ["tenants", (object(),)]:
+        with pytest.raises(TypeError):
+            STOCK.under(prefix)

@@ -3,8 +3,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::{Table, decode, decode_found, encode};
+use super::schema::{decode, decode_found, encode};
 use super::update::{self, UpdatedValue};
 use crate::{
     Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions,
@@ -13,19 +14,19 @@ use crate::{
 use kvorum_types::tuple::{AsKey, TupleKey};
 use kvorum_types::{Record, Result, Timestamp};
 
-/// A client for one [`Table`]. Created by [`Client::table`].
+/// A client for one [`Table`](super::Table). Created by [`Client::table`].
 ///
 /// The calls fail like those of [`Client`]. In addition, reads fail with `Corrupt` if a value is not valid JSON for `V`,
 /// and writes fail with `Invalid` if it can't be represented as JSON.
 #[derive(Debug)]
 pub struct TableClient<K, V> {
     client: Client,
-    table: Table<K, V>,
+    table: PrefixedTable<K, V>,
 }
 
 impl<K, V> Clone for TableClient<K, V> {
     fn clone(&self) -> Self {
-        self.client.table(self.table)
+        self.client.table(&self.table)
     }
 }
 
@@ -69,10 +70,10 @@ impl<V: DeserializeOwned> TypedRecord<V> {
 
 impl Client {
     /// Returns a client for the rows of a table.
-    pub fn table<K, V>(&self, table: Table<K, V>) -> TableClient<K, V> {
+    pub fn table<K, V>(&self, table: impl Into<PrefixedTable<K, V>>) -> TableClient<K, V> {
         TableClient {
             client: self.clone(),
-            table,
+            table: table.into(),
         }
     }
 }
@@ -117,9 +118,11 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
             .collect()
     }
 
-    /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Client::scan`].
+    /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> TableScan<K, V> {
-        TableScan::new(self.table, options, |options| self.client.scan(options))
+        TableScan::new(self.table.clone(), options, |options| {
+            self.client.scan(options)
+        })
     }
 
     /// Counts the selected rows, like [`Client::count`].

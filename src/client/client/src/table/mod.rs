@@ -1,6 +1,7 @@
 //! Typed tables: rows with tuples as keys and JSON as values.
 
 mod client;
+mod prefixed;
 mod scan;
 mod schema;
 mod snapshot;
@@ -8,6 +9,7 @@ mod txn;
 mod update;
 
 pub use client::{TableClient, TypedRecord};
+pub use prefixed::PrefixedTable;
 pub use scan::TableScan;
 pub use schema::Table;
 pub use snapshot::TableSnapshot;

@@ -6,20 +6,20 @@ use std::task::{Context, Poll, ready};
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
-use super::schema::Table;
+use super::prefixed::PrefixedTable;
 use crate::{Row, ScanOptions};
 use kvorum_types::tuple::TupleKey;
 use kvorum_types::{Error, Result};
 
-/// A stream of the keys and values of a [`Table`].
+/// A stream of the keys and values of a [`Table`](super::Table).
 pub struct TableScan<K, V> {
-    table: Table<K, V>,
+    table: PrefixedTable<K, V>,
     rows: BoxStream<'static, Result<Row>>,
 }
 
 impl<K: TupleKey, V: DeserializeOwned> TableScan<K, V> {
     pub(super) fn new<R>(
-        table: Table<K, V>,
+        table: PrefixedTable<K, V>,
         options: ScanOptions,
         scan: impl FnOnce(ScanOptions) -> R,
     ) -> Self

@@ -2,15 +2,16 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::{Bound, RangeBounds};
+use std::ops::RangeBounds;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Row, ScanOptions};
-use kvorum_types::tuple::{self, AsKey, PrefixOf, TupleKey};
-use kvorum_types::{Error, KeyRange, Record, Result, key_after, printable};
+use super::prefixed::PrefixedTable;
+use crate::ScanOptions;
+use kvorum_types::tuple::{AsKey, PrefixOf, TupleKey};
+use kvorum_types::{Error, Record, Result, printable};
 
 /// A set of rows with keys of type `K` and values of type `V`. Use it with [`Client::table`](crate::Client::table) or
 /// [`Txn::table`](crate::Txn::table). A table need not be created.
@@ -71,14 +72,34 @@ impl<K: TupleKey, V> Table<K, V> {
         }
     }
 
+    /// Returns this table under a prefix, such as that of a tenant. Its keys are the elements of `prefix`, followed by
+    /// those of the keys of this table.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// use kvorum::client::Table;
+    ///
+    /// const STOCK: Table<String, u32> = Table::new("stock");
+    ///
+    /// // Writes the key ("tenants", 7, "stock", "lamp").
+    /// let stock = STOCK.under(("tenants", 7_u64));
+    /// client.table(&stock).put("lamp", &3).await?;
+    /// assert_eq!(client.table(&stock).count(stock.all()).await?, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn under<P: TupleKey>(&self, prefix: impl AsKey<P>) -> PrefixedTable<K, V> {
+        self.at_root().under(prefix)
+    }
+
     /// Returns the bytes with which all keys of the table begin, for indexes, subscriptions and permissions.
     pub fn key_prefix(&self) -> Bytes {
-        tuple::pack(self.name)
+        self.at_root().key_prefix()
     }
 
     /// Returns the stored key of a row, for the calls that take bytes.
     pub fn key(&self, key: impl AsKey<K>) -> Bytes {
-        [self.key_prefix(), tuple::pack(key)].concat().into()
+        self.at_root().key(key)
     }
 
     /// The inverse of [`key`](Self::key), for the keys in changes and in the results of queries.
@@ -86,86 +107,32 @@ impl<K: TupleKey, V> Table<K, V> {
     /// # Errors
     /// `Corrupt` if the key belongs to another table, or doesn't match `K`.
     pub fn decode_key(&self, key: &[u8]) -> Result<K> {
-        key.strip_prefix(&self.key_prefix()[..])
-            .and_then(|rest| tuple::unpack(rest).ok())
-            .ok_or_else(|| {
-                Error::corrupt(format!(
-                    "{} is not a key of the table {:?}, whose keys have the type {}",
-                    printable(key),
-                    self.name,
-                    std::any::type_name::<K>()
-                ))
-            })
-    }
-
-    /// Decodes the key and the value of a row.
-    pub(super) fn decode_row(&self, row: &Row) -> Result<(K, V)>
-    where
-        V: DeserializeOwned,
-    {
-        let key = self.decode_key(&row.key)?;
-        let value = decode(&row.key, &row.record)?;
-        Ok((key, value))
+        self.at_root().decode_key(key)
     }
 
     /// Selects all rows.
     pub fn all(&self) -> ScanOptions {
-        self.select(tuple::range(&self.key_prefix()))
+        self.at_root().all()
     }
 
     /// Selects the rows whose keys begin with these elements. Write a single element as `("ada",)`.
     pub fn prefix<P: PrefixOf<K>>(&self, elements: impl AsKey<P>) -> ScanOptions {
-        self.select(tuple::range(
-            &[self.key_prefix(), tuple::pack(elements)].concat(),
-        ))
+        self.at_root().prefix(elements)
     }
 
     /// Selects the rows in a range of keys, such as `10..` or `("ada", 1)..=("ada", 9)`.
     pub fn range<T: AsKey<K>>(&self, keys: impl RangeBounds<T>) -> ScanOptions {
-        let all = tuple::range(&self.key_prefix());
-        let start = match keys.start_bound() {
-            Bound::Included(key) => self.key(key),
-            Bound::Excluded(key) => key_after(&self.key(key)),
-            Bound::Unbounded => all.start,
-        };
-        let end = match keys.end_bound() {
-            Bound::Included(key) => Some(key_after(&self.key(key))),
-            Bound::Excluded(key) => Some(self.key(key)),
-            Bound::Unbounded => all.end,
-        };
-        self.select(KeyRange { start, end })
+        self.at_root().range(keys)
     }
 
-    fn select(&self, KeyRange { start, end }: KeyRange) -> ScanOptions {
-        ScanOptions {
-            start,
-            end,
-            prefix: self.key_prefix(),
-            ..ScanOptions::all()
-        }
+    fn at_root(&self) -> PrefixedTable<K, V> {
+        (*self).into()
     }
+}
 
-    /// Returns the selected range, which may be empty. Fails if the options select only some of its rows.
-    pub(super) fn range_to_delete(&self, options: &ScanOptions) -> Result<KeyRange> {
-        self.check_selection(options)?;
-        if options.limit_rows.is_some() || options.limit_bytes.is_some() || options.at.is_some() {
-            return Err(Error::invalid(
-                "the deletion of a range can't have `limit_rows`, `limit_bytes` or `at`. Nothing was deleted: leave them \
-                 out, or use `TableTxn::delete_rows` with a limit",
-            ));
-        }
-        let empty = || KeyRange::new(self.key_prefix(), Some(self.key_prefix()));
-        Ok(options.key_range()?.unwrap_or_else(empty))
-    }
-
-    pub(super) fn check_selection(&self, options: &ScanOptions) -> Result<()> {
-        if options.prefix.starts_with(&self.key_prefix()) {
-            return Ok(());
-        }
-        Err(Error::invalid(format!(
-            "the options select keys outside the table {:?}: create them with its method `all`, `prefix` or `range`",
-            self.name
-        )))
+impl<K, V> From<Table<K, V>> for PrefixedTable<K, V> {
+    fn from(table: Table<K, V>) -> Self {
+        Self::at_root(table.name)
     }
 }
 

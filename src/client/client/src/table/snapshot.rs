@@ -3,8 +3,9 @@
 use serde::de::DeserializeOwned;
 
 use super::client::TypedRecord;
+use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::{Table, decode_found};
+use super::schema::decode_found;
 use crate::{ScanOptions, TxnSnapshot};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
@@ -13,21 +14,21 @@ use kvorum_types::tuple::{AsKey, TupleKey};
 #[derive(Debug)]
 pub struct TableSnapshot<K, V> {
     snapshot: TxnSnapshot,
-    table: Table<K, V>,
+    table: PrefixedTable<K, V>,
 }
 
 impl<K, V> Clone for TableSnapshot<K, V> {
     fn clone(&self) -> Self {
-        self.snapshot.table(self.table)
+        self.snapshot.table(&self.table)
     }
 }
 
 impl TxnSnapshot {
     /// Returns a view of a table for reads that the commit doesn't validate.
-    pub fn table<K, V>(&self, table: Table<K, V>) -> TableSnapshot<K, V> {
+    pub fn table<K, V>(&self, table: impl Into<PrefixedTable<K, V>>) -> TableSnapshot<K, V> {
         TableSnapshot {
             snapshot: self.clone(),
-            table,
+            table: table.into(),
         }
     }
 }
@@ -60,8 +61,10 @@ impl<K: TupleKey, V: DeserializeOwned> TableSnapshot<K, V> {
             .collect()
     }
 
-    /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`TxnSnapshot::scan`].
+    /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`TxnSnapshot::scan`].
     pub fn scan(&self, options: ScanOptions) -> TableScan<K, V> {
-        TableScan::new(self.table, options, |options| self.snapshot.scan(options))
+        TableScan::new(self.table.clone(), options, |options| {
+            self.snapshot.scan(options)
+        })
     }
 }

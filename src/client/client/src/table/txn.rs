@@ -4,35 +4,36 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::TypedRecord;
+use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::{Table, decode_found, encode};
+use super::schema::{decode_found, encode};
 use super::update::{self, UpdatedValue};
 use crate::{Expiry, LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
 
-/// A transaction's view of one [`Table`], including the transaction's own writes. Created by [`Txn::table`].
+/// A transaction's view of one [`Table`](super::Table), including the transaction's own writes. Created by [`Txn::table`].
 ///
 /// The calls fail like those of [`Txn`]. In addition, reads fail with `Corrupt` if a value is not valid JSON for `V`,
 /// and writes fail with `Invalid` if it can't be represented as JSON.
 #[derive(Debug)]
 pub struct TableTxn<K, V> {
     txn: Txn,
-    table: Table<K, V>,
+    table: PrefixedTable<K, V>,
 }
 
 impl<K, V> Clone for TableTxn<K, V> {
     fn clone(&self) -> Self {
-        self.txn.table(self.table)
+        self.txn.table(&self.table)
     }
 }
 
 impl Txn {
     /// Returns this transaction's view of a table.
-    pub fn table<K, V>(&self, table: Table<K, V>) -> TableTxn<K, V> {
+    pub fn table<K, V>(&self, table: impl Into<PrefixedTable<K, V>>) -> TableTxn<K, V> {
         TableTxn {
             txn: self.clone(),
-            table,
+            table: table.into(),
         }
     }
 }
@@ -80,9 +81,11 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
             .collect()
     }
 
-    /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Txn::scan`].
+    /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`Txn::scan`].
     pub fn scan(&self, options: ScanOptions) -> TableScan<K, V> {
-        TableScan::new(self.table, options, |options| self.txn.scan(options))
+        TableScan::new(self.table.clone(), options, |options| {
+            self.txn.scan(options)
+        })
     }
 
     /// Locks and returns the first selected rows that others have not locked, like [`Txn::scan_skip_locked`]. Ignores
