@@ -7,6 +7,7 @@ mod evaluation;
 mod export;
 mod key_waits;
 mod library;
+mod library_table;
 mod locking_reads;
 mod prefixed_tables;
 mod range_deletions;

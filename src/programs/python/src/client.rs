@@ -138,19 +138,18 @@ impl NativeClient {
         })
     }
 
-    fn delete_prefix(&self, range: RangeTuple) -> PyResult<NativeCall> {
-        // Python sets `end` only if the prefix is a tuple. A tuple selects whole elements, which a prefix of bytes can't
-        // express, so `start` and `end` then contain the exact range.
-        let (prefix, start, end) = range;
+    fn delete_prefix(&self, prefix: Vec<u8>) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            let done = match end {
-                Some(end) => {
-                    let range = KeyRange::new(Bytes::from(start), Some(Bytes::from(end)));
-                    let ignore_progress = drop;
-                    client.delete_range(range, ignore_progress).await?
-                }
-                None => client.delete_prefix(prefix).await?,
-            };
+            let done = client.delete_prefix(prefix).await?;
+            Ok((done.value, done.commit_ts.0))
+        })
+    }
+
+    fn delete_range(&self, start: Vec<u8>, end: Option<Vec<u8>>) -> PyResult<NativeCall> {
+        let range = KeyRange::new(start, end.map(Bytes::from));
+        self.0.spawn(|client| async move {
+            let ignore_progress = drop;
+            let done = client.delete_range(range, ignore_progress).await?;
             Ok((done.value, done.commit_ts.0))
         })
     }

@@ -105,12 +105,15 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
             .transpose()
     }
 
-    /// Reads several values at one timestamp, like [`Client::get_many`].
+    /// Reads several values at one timestamp, like [`Client::get_many`]. The list of keys may be empty.
     pub async fn get_many(
         &self,
         keys: impl IntoIterator<Item: AsKey<K>>,
     ) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
         let records = self.client.get_many(&keys).await?.records;
         keys.iter()
             .zip(records)
@@ -226,6 +229,16 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
     /// Deletes a row, which need not exist.
     pub async fn delete(&self, key: impl AsKey<K>) -> Result<DeleteResult> {
         self.client.delete(self.table.key(key)).await
+    }
+
+    /// Deletes the selected rows in batches, like [`Client::delete_range`], and returns their number. This is not atomic.
+    ///
+    /// # Errors
+    /// As for [`Client::delete_range`]. Also `Invalid` if the options have a limit or a timestamp.
+    pub async fn delete_rows(&self, options: ScanOptions) -> Result<Written<u64>> {
+        let range = self.table.range_to_delete(&options)?;
+        let ignore_progress = drop;
+        self.client.delete_range(range, ignore_progress).await
     }
 }
 

@@ -54,6 +54,9 @@ impl<K: TupleKey, V: DeserializeOwned> TableSnapshot<K, V> {
         keys: impl IntoIterator<Item: AsKey<K>>,
     ) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
         let records = self.snapshot.get_many(&keys).await?;
         keys.iter()
             .zip(records)

@@ -74,6 +74,9 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
         keys: impl IntoIterator<Item: AsKey<K>>,
     ) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
         let records = self.txn.get_many(&keys).await?;
         keys.iter()
             .zip(records)

@@ -336,7 +336,15 @@ class Client:
         Raises:
             Error: As for `scan` and `delete`. Some keys may have been deleted: repeat the call to delete the rest.
         """
-        return Written(*await finish(self._native.delete_prefix(_convert.key_range(prefix))))
+        packed, start, end = _convert.key_range(prefix)
+        if isinstance(prefix, tuple):
+            return await self.delete_range(start, end)
+        return Written(*await finish(self._native.delete_prefix(packed)))
+
+    async def delete_range(self, start: Key, end: Key | None) -> Written[int]:
+        """Like `delete_prefix`, for the keys from `start` (inclusive) to `end` (exclusive). `None` means no end."""
+        high = None if end is None else _convert.key(end)
+        return Written(*await finish(self._native.delete_range(_convert.key(start), high)))
 
     async def add(
         self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None

@@ -140,6 +140,19 @@ class TableTxn(_IndexedTableReader[K, V]):
 
     _source: "Txn"
 
+    async def count(
+        self,
+        prefix: tuple[object, ...] = (),
+        *,
+        start: K | tuple[object, ...] | None = None,
+        end: K | tuple[object, ...] | None = None,
+    ) -> int:
+        """Returns the number of rows that `scan` would return. This reads them, and conflicts like a scan."""
+        count = 0
+        async for _ in self._source.scan(**self._table._range(prefix, start, end)):
+            count += 1
+        return count
+
     async def get_for_update(self, key: K) -> V | None:
         """Locks a row and reads its value, like `Txn.get_for_update`."""
         return self._table._value(await self._source.get_for_update(self._table.key(key)))
