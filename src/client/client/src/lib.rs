@@ -40,7 +40,8 @@
 //! - Change several keys atomically: [`transact`](Client::transact), or [`batch`](Client::batch) if the
 //!   steps are known in advance.
 //! - Store your own types in typed tables: [`Table`].
-//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers).
+//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers),
+//!   [`wait_for_change`](Client::wait_for_change).
 //! - Maintain a read model: [`projection`](Client::projection).
 //! - Copy keys to another system: [`sink`](Client::sink).
 //! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query), [`lookup`](Client::lookup).
@@ -93,8 +94,8 @@ use std::time::Duration;
 
 pub use builder::ClientBuilder;
 pub use changes::{
-    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized,
-    Since, SubscribeOptions, TransactionPart, TransactionParts,
+    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, KeyWait, NamedConsumers,
+    Oversized, Since, SubscribeOptions, TransactionPart, TransactionParts,
 };
 pub use cluster::{ClusterInfo, NodeCondition, NodeInfo, ShardInfo};
 pub use index::{
@@ -126,8 +127,10 @@ pub use saga::{
     SagaStarted, SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution,
     Task, WorkerStats,
 };
-pub use table::{Table, TableClient, TableScan, TableTxn, TypedRecord};
-pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan};
+pub use table::{
+    PrefixedTable, Table, TableClient, TableScan, TableSnapshot, TableTxn, TypedRecord,
+};
+pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TxnSnapshot};
 pub use workflows::WorkflowAction;
 
 // Types from other crates that appear in the signatures of this crate.

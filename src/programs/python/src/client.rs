@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use kvorum::client::{Expect, Lease, LeaseId, Timestamp};
+use kvorum::client::{Expect, KeyWait, Lease, LeaseId, Timestamp};
 use kvorum::types::KeyRange;
 use pyo3::prelude::*;
 
@@ -138,19 +138,18 @@ impl NativeClient {
         })
     }
 
-    fn delete_prefix(&self, range: RangeTuple) -> PyResult<NativeCall> {
-        // Python sets `end` only if the prefix is a tuple. A tuple selects whole elements, which a prefix of bytes can't
-        // express, so `start` and `end` then contain the exact range.
-        let (prefix, start, end) = range;
+    fn delete_prefix(&self, prefix: Vec<u8>) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            let done = match end {
-                Some(end) => {
-                    let range = KeyRange::new(Bytes::from(start), Some(Bytes::from(end)));
-                    let ignore_progress = drop;
-                    client.delete_range(range, ignore_progress).await?
-                }
-                None => client.delete_prefix(prefix).await?,
-            };
+            let done = client.delete_prefix(prefix).await?;
+            Ok((done.value, done.commit_ts.0))
+        })
+    }
+
+    fn delete_range(&self, start: Vec<u8>, end: Option<Vec<u8>>) -> PyResult<NativeCall> {
+        let range = KeyRange::new(start, end.map(Bytes::from));
+        self.0.spawn(|client| async move {
+            let ignore_progress = drop;
+            let done = client.delete_range(range, ignore_progress).await?;
             Ok((done.value, done.commit_ts.0))
         })
     }
@@ -212,6 +211,27 @@ impl NativeClient {
         let options = changes::options(ranges, since)?;
         self.0
             .with(|client| Ok(changes::events(client.subscribe(options)?, self.0.closed())))
+    }
+
+    /// The call returns whether the key has changed in time, and if so, its record.
+    fn wait_for_change(
+        &self,
+        key: Vec<u8>,
+        seen: Option<u64>,
+        timeout_ms: u64,
+    ) -> PyResult<NativeCall> {
+        let closed = self.0.closed().clone();
+        let timeout = Duration::from_millis(timeout_ms);
+        self.0.spawn(|client| async move {
+            let waiting = client.wait_for_change(key.clone(), seen.map(Timestamp), timeout);
+            let ended = closed.run_until_cancelled(waiting).await;
+            Ok(match ended.ok_or_else(closed_error)?? {
+                KeyWait::Changed(record) => {
+                    (true, record.map(|record| convert::record(key, record)))
+                }
+                KeyWait::TimedOut => (false, None),
+            })
+        })
     }
 
     fn consumer(

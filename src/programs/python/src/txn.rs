@@ -2,8 +2,10 @@
 //! of each attempt. The body reads and writes through a [`NativeTxn`], whose methods convert their arguments for the Rust
 //! client.
 
+use bytes::Bytes;
 use futures::{TryFutureExt, TryStreamExt};
-use kvorum::client::{LeaseId, TransactionBuilder, Txn, WorkflowAction};
+use kvorum::client::{LeaseId, TransactionBuilder, Txn, TxnSnapshot, WorkflowAction};
+use kvorum::types::KeyRange;
 use kvorum::{Error, Result};
 use pyo3::prelude::*;
 
@@ -66,6 +68,11 @@ impl NativeTxn {
         })
     }
 
+    fn snapshot(&self) -> PyResult<NativeTxnSnapshot> {
+        self.0
+            .with(|txn| Ok(NativeTxnSnapshot(InRuntime::new(txn.snapshot()))))
+    }
+
     fn get_many_for_update(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
         self.0.call(|txn| async move {
             let records = txn.get_many_for_update(keys.clone()).await?;
@@ -119,6 +126,15 @@ impl NativeTxn {
         self.0.with(|txn| txn.delete(key))
     }
 
+    fn delete_prefix(&self, prefix: &[u8]) -> PyResult<()> {
+        self.0.with(|txn| txn.delete_prefix(prefix))
+    }
+
+    fn delete_range(&self, start: Vec<u8>, end: Option<Vec<u8>>) -> PyResult<()> {
+        let range = KeyRange::new(start, end.map(Bytes::from));
+        self.0.with(|txn| txn.delete_range(range))
+    }
+
     fn add(&self, key: &[u8], delta: i64, expiry: convert::ExpiryTuple) -> PyResult<()> {
         self.0
             .with(|txn| txn.add_with_expiry(key, delta, convert::expiry(expiry)))
@@ -161,5 +177,32 @@ impl NativeTxn {
     ) -> PyResult<()> {
         let action = WorkflowAction::complete_activity(id, task_token);
         self.workflow(action, namespace, payloads)
+    }
+}
+
+#[pyclass(frozen, name = "TxnSnapshot", module = "kvorum._native")]
+pub struct NativeTxnSnapshot(InRuntime<TxnSnapshot>);
+
+#[pymethods]
+impl NativeTxnSnapshot {
+    fn get_many(&self, keys: Vec<Vec<u8>>) -> PyResult<NativeCall> {
+        self.0.call(|snapshot| async move {
+            let records = snapshot.get_many(keys.clone()).await?;
+            Ok(convert::records(keys, records))
+        })
+    }
+
+    fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0
+            .call(|snapshot| async move { snapshot.counter(key).await })
+    }
+
+    fn scan(&self, range: RangeTuple, reverse: bool, limit: Option<u64>) -> PyResult<NativeStream> {
+        let options = convert::scan_options(range, reverse, limit);
+        self.0.with(|snapshot| {
+            Ok(NativeStream::new(
+                snapshot.scan(options).map_ok(convert::row),
+            ))
+        })
     }
 }

@@ -11,11 +11,13 @@
 
 mod backoff;
 mod buffer;
+mod deleted_ranges;
 mod lock_plan;
 mod lookup;
 mod reader;
 mod scan;
 mod skip_locked;
+mod snapshot;
 mod txn;
 
 use std::time::Duration;
@@ -23,6 +25,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use scan::TxnScan;
+pub use snapshot::TxnSnapshot;
 pub use txn::Txn;
 
 use crate::Client;

@@ -10,7 +10,7 @@ from .._table import K, Table, V
 from .._types import Committed, Expiry, Key, Record, Value
 from ._calls import Stream, finish
 from ._driver import invoke
-from ._tables import TableTxn
+from ._tables import TableSnapshot, TableTxn
 
 T = TypeVar("T")
 
@@ -21,7 +21,7 @@ class Txn:
     Writes are buffered until the commit, so they return at once and never raise `UndeterminedError`: `Client.transact`
     raises the errors of the commit. After the attempt has ended, all calls raise `InvalidError`.
 
-    A transaction that writes is limited to 10,000 different keys that it reads or writes, 1,000 scanned
+    A transaction that writes is limited to 10,000 different keys that it reads or writes, 1,000 scanned or deleted
     ranges, 16 MiB of keys and values, and 100 operations on sagas and workflows. Beyond a limit, the call or the commit
     raises `InvalidError`.
     """
@@ -32,6 +32,10 @@ class Txn:
     def table(self, table: Table[K, V]) -> TableTxn[K, V]:
         """Returns this transaction's view of a typed table."""
         return TableTxn(self, table)
+
+    def snapshot(self) -> "TxnSnapshot":
+        """Returns a view for reads that the commit doesn't validate. Use it for values that may be outdated by then."""
+        return TxnSnapshot(self._native.snapshot())
 
     def get(self, key: Key) -> Record | None:
         """Reads a key. If another transaction changes it before this one commits its writes, this one is retried.
@@ -226,6 +230,31 @@ class Txn:
         """
         self._native.delete(_convert.key(key))
 
+    def delete_prefix(self, prefix: Key) -> None:
+        """Like `delete_range`, for the keys that `scan` would return for a prefix. `b""` selects all keys."""
+        packed, start, end = _convert.key_range(prefix)
+        if isinstance(prefix, tuple):
+            self._native.delete_range(start, end)
+        else:
+            self._native.delete_prefix(packed)
+
+    def delete_range(self, start: Key, end: Key | None) -> None:
+        """Deletes all keys that are in a range when the transaction commits, however many there are.
+
+        The range is not read, so changes in it cause no conflict. The deletion replaces the transaction's earlier
+        writes in the range. Later writes are kept, and later reads see only these. Each key that is written into a
+        deleted range divides it in two, and both parts count towards the limit of 1,000 ranges.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound, or `None` for all keys from `start` on.
+
+        Raises:
+            InvalidError: The range is reversed, a bound exceeds 4,097 bytes, or the transaction is read-only.
+            DeniedError: From the commit, if the caller may not write the whole range.
+        """
+        self._native.delete_range(_convert.key(start), None if end is None else _convert.key(end))
+
     def add(self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None) -> None:
         """Adds to a counter when the transaction commits. It doesn't read the key, so additions don't conflict.
 
@@ -314,6 +343,51 @@ class Txn:
         """
         payloads = [_convert.workflow_payload(result)]
         self._native.complete_activity(namespace, workflow_id, _convert.value(task_token), payloads)
+
+
+class TxnSnapshot:
+    """The reads of a transaction that never cause a conflict, from `Txn.snapshot`.
+
+    They have the same results and errors as the reads of `Txn`, and include the transaction's own writes. But the
+    commit doesn't check whether the keys have changed, so these reads are not serializable with the transaction's
+    writes. They don't count towards the limits of the transaction.
+    """
+
+    def __init__(self, native: _native.TxnSnapshot) -> None:
+        self._native = native
+
+    def table(self, table: Table[K, V]) -> TableSnapshot[K, V]:
+        """Returns a view of a typed table for reads that the commit doesn't validate."""
+        return TableSnapshot(self, table)
+
+    def get(self, key: Key) -> Record | None:
+        """Like `Txn.get`, without a conflict check."""
+        return (self.get_many([key]))[0]
+
+    def get_json(self, key: Key) -> Any:
+        """Like `Txn.get_json`, without a conflict check."""
+        record = self.get(key)
+        return None if record is None else record.json()
+
+    def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
+        """Like `Txn.get_many`, without a conflict check."""
+        return [_convert.record(found) for found in finish(self._native.get_many(_convert.keys(keys)))]
+
+    def counter(self, key: Key) -> int:
+        """Like `Txn.counter`, without a conflict check."""
+        return finish(self._native.counter(_convert.key(key)))
+
+    def scan(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Stream[Record]:
+        """Like `Txn.scan`, without a conflict check."""
+        return Stream(self._native.scan(_convert.key_range(prefix, start, end), reverse, limit), _convert.new_record)
 
 
 def run_attempts(
