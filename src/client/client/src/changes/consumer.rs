@@ -44,8 +44,8 @@ pub struct ConsumerStatus {
     /// How far the consumer's position is behind the current time, in milliseconds; `None` during the initial
     /// scan.
     pub lag_ms: Option<u64>,
-    /// The approximate number of changes that the consumer has not acknowledged. Includes changes to other
-    /// keys in the same shards. `None` if the number is unknown, for example because a shard is unavailable.
+    /// The approximate number of changes to its keys that the consumer has not acknowledged. `None` if the number is
+    /// unknown, for example because a shard is unavailable.
     pub lag_entries: Option<u64>,
     /// Whether the changelog no longer contains all changes after the consumer's position. If so, the
     /// consumer must start over with [`Since::Scan`].

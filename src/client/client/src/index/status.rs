@@ -79,7 +79,7 @@ pub struct IndexProgress {
     pub halted_at: Option<DeadLetter>,
     /// How far the watermark is behind the current time. `None` if unknown.
     pub lag_ms: Option<u64>,
-    /// The approximate number of unprocessed changes in the indexed shards. `None` if unknown.
+    /// The approximate number of unprocessed changes to the indexed keys. `None` if unknown.
     pub lag_entries: Option<u64>,
     /// The error that currently prevents progress. The cluster keeps retrying.
     pub failing: Option<String>,
