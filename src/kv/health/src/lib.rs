@@ -7,6 +7,8 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod disk_space;
+mod outages;
 mod problem;
 
+pub use outages::{QUORUM_FIX, node_down};
 pub use problem::{Problem, ProblemKind, Severity};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvorum_health::{Problem, ProblemKind};
+use kvorum_health::{Problem, ProblemKind, QUORUM_FIX, node_down};
 use kvorum_multiraft::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage};
 use kvorum_rows::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{NodeId, ShardId};
@@ -11,9 +11,6 @@ use kvorum_types::{NodeId, ShardId};
 /// A node counts as stuck if one operation on its disk is this late.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-/// The advice for shards without a leader or a majority.
-pub const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
-                          majority is gone for good, run `kvorum cluster recover`";
 pub(crate) const WAIT_FIX: &str =
     "stop no other node until `kvorum status --watch` shows that this one is ready";
 const RESTART_FIX: &str =
@@ -94,19 +91,6 @@ fn describe_shards(health: &MultiRaftHealth) -> Vec<Problem> {
         .into_values()
         .map(SimilarProblems::summary)
         .collect()
-}
-
-/// Returns the problem of a node that doesn't reply.
-pub fn node_down(node: NodeId) -> Problem {
-    let fix = format!(
-        "start node {node} (`systemctl start kvorum`). If it is running, check its disk, its log and the network. If it \
-         is gone for good, run `kvorum cluster mark-lost {node}`"
-    );
-    Problem::new(
-        ProblemKind::NodeDown,
-        format!("node {node} doesn't reply"),
-        fix,
-    )
 }
 
 fn link_down(node: NodeId, relay: NodeId) -> Problem {

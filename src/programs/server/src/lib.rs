@@ -20,7 +20,6 @@ pub use kvorum_control_plane::membership::rebuild::needs_restart;
 pub use kvorum_control_plane::offline::{
     DirectoryReport, RangeSource, SurvivingData, check_directory, disable_tls,
 };
-pub use kvorum_control_plane::replica_problems::{QUORUM_FIX, node_down};
 pub use kvorum_member::config::{ChangelogRetention, NodeConfig};
 pub use kvorum_member::memory_budget::{check_memory_mib, default_memory_mib};
 pub use kvorum_member::security::{check_exposure, node_names};

@@ -13,9 +13,8 @@ use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag,
     MAX_PAUSED_SAGAS,
 };
-use kvorum_health::{Problem, ProblemKind};
+use kvorum_health::{Problem, ProblemKind, QUORUM_FIX};
 use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
-use kvorum_server::QUORUM_FIX;
 use kvorum_types::{Error, ErrorKind, Result};
 
 const APPLICATIONS: &str = "consumers, indexes and sagas";

@@ -16,8 +16,7 @@ use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, MAX_PAUSED_SAGAS,
 };
 use kvorum_client::sink::SinkReport;
-use kvorum_control_plane::replica_problems::{QUORUM_FIX, node_down};
-use kvorum_health::ProblemKind;
+use kvorum_health::{ProblemKind, QUORUM_FIX, node_down};
 use kvorum_member::measurements::LagSource;
 use kvorum_protocol::v1;
 use kvorum_types::Result;
