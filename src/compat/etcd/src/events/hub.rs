@@ -424,6 +424,7 @@ mod tests {
         let mut watched = RangeSet::default();
         watched.insert(KeyRange::prefix("watched"));
         assert!(feed.cache().attach(stream, &watched, 0));
+        feed.cache().take(stream, 1, i64::MAX);
 
         let pauses = || pause_if_unwatched(&feed).now_or_never().is_none();
         let pauses_after_put = |key: &'static str| {
