@@ -103,8 +103,10 @@ impl Read for Recorder<'_> {
         if !self.bytes.is_empty() {
             self.input.next_byte()?;
         }
-        let has_room = self.bytes.len() < MAX_LINE_BYTES;
-        let byte = self.input.peek_byte()?.filter(|_| has_room);
+        let byte = self.input.peek_byte()?;
+        if self.bytes.len() >= MAX_LINE_BYTES {
+            return Ok(0);
+        }
         self.bytes.extend(byte);
         byte.as_slice().read(buffer)
     }

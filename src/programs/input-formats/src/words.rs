@@ -109,8 +109,10 @@ fn word_length(text: &str) -> usize {
 /// Returns the word in the first `length` bytes of `text`, without its quotes.
 fn unquote(text: &str, length: usize, may_be_option: bool) -> Result<String> {
     let raw = &text[..length];
-    let name = regex!("^--[a-z-]*=").find(raw).filter(|_| may_be_option);
-    let value = &raw[name.map_or(0, |name| name.end())..];
+    let value = match regex!("^--[a-z-]*=").find(raw) {
+        Some(name) if may_be_option => &raw[name.end()..],
+        _ => raw,
+    };
     let is_quoted = value.starts_with(['\'', '"']);
     let has_invisible = value.contains(|next| invisible(next).is_some());
     let is_pasted = value.starts_with(CURLY_QUOTES) || has_invisible;

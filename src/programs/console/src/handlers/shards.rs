@@ -126,12 +126,16 @@ fn shard_body(
     };
     let (keyspace, start) = split_keyspace(&shard.start);
     let has_majority = report.has_majority(shard, unreachable);
-    let has_leader = has_majority && !unreachable.contains(&shard.leader);
+    let leader = if has_majority && !unreachable.contains(&shard.leader) {
+        non_zero(shard.leader)
+    } else {
+        None
+    };
     ShardBody {
         id: shard.id,
         keyspace,
         start,
-        leader: non_zero(shard.leader).filter(|_| has_leader),
+        leader,
         has_majority,
         replicas: shard
             .voters

@@ -159,11 +159,15 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let permissions = &request.caller.user.permissions;
     let can_end =
         is_open && permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
+    let task_attempt = match &described.pending_workflow_task {
+        Some(task) if is_open => Some(task.attempt),
+        _ => None,
+    };
     Ok(json!({
         "workflow": summary_json(&info),
         "now_unix_ms": kvorum_member::measurements::now_unix_ms(),
         "pending_activities": described.pending_activities.iter().map(pending_json).collect::<Value>(),
-        "task_attempt": described.pending_workflow_task.filter(|_| is_open).map(|task| task.attempt),
+        "task_attempt": task_attempt,
         "event_count": info.history_length,
         "events": page.history.iter().flat_map(|history| &history.events).map(event_json).collect::<Value>(),
         "next_page": page_json(&page.next_page_token),
