@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use super::watch_cache::{StreamId, WatchCache};
 use kvorum_types::KeyRange;
 
-/// An idle feed advances twice a second. After this time without progress, one of its shards counts as unavailable.
+/// An idle feed advances twice a second, or every 1.5 s beside very many subscriptions. After this time without progress,
+/// one of its shards counts as unavailable.
 pub const LIVE_TIME: Duration = Duration::from_secs(3);
 
 pub type FeedId = u64;
