@@ -23,6 +23,7 @@
 //! | overdraft, tried first | any | 13/16 | its share, plus 1/8 of the pool |
 //! | brief, with the [turn](crate::read_steps), tried first | any | 14/16 | its share, plus 3/16 of the pool |
 //! | any, tried first | [own work](crate::own_work), below its guarantee | no limit | no limit |
+//! | small, tried first | own work | all of it | no limit |
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -339,7 +340,9 @@ impl MemoryAccount {
         }
         let own_bytes = self.0.used_bytes.load(SeqCst);
         if matches!(self.0.owner, AccountOwner::OwnWork) {
-            if own_bytes < own_work::guaranteed_bytes(pool.size_bytes, request.is_small()) {
+            let is_guaranteed = own_bytes < own_work::guaranteed_bytes(pool.size_bytes);
+            let is_free = pool.used_bytes.load(SeqCst) + more_bytes <= pool.size_bytes;
+            if is_guaranteed || (request.is_small() && is_free) {
                 return Ok(());
             }
         } else if held_bytes.saturating_add(more_bytes) > self.max_bytes() {

@@ -1,7 +1,8 @@
 //! The accounts for work that no user of this node pays for.
 //!
 //! Each has a share, like the account of a user. It also has a *guarantee*: while it uses less than that, a reservation of
-//! any size succeeds. So users can slow this work down, but never stop it, and no piece of it is too large.
+//! any size succeeds. So users can slow this work down, but never stop it, and no piece of it is too large. Beyond the
+//! guarantee, small reservations may use all free memory, so that they don't wait for a large one.
 //!
 //! Work that waits for other work must have another account. Otherwise, the coordinators of two nodes could each hold the
 //! memory that the other's participant needs. Replication, cleanup and recovery reserve nothing here.
@@ -21,13 +22,9 @@ impl OwnWork {
     pub(crate) const COUNT: usize = 3;
 }
 
-/// Returns the guarantee of each account. It is higher for small reservations, so that they don't wait for a large one.
-pub(crate) fn guaranteed_bytes(pool_bytes: usize, is_small: bool) -> usize {
-    if is_small {
-        pool_bytes / 2
-    } else {
-        pool_bytes / 16
-    }
+/// Returns the guarantee of each account.
+pub(crate) fn guaranteed_bytes(pool_bytes: usize) -> usize {
+    pool_bytes / 16
 }
 
 #[cfg(test)]
@@ -67,12 +64,20 @@ mod tests {
         assert_eq!(held.each_ref().map(Vec::len), [16; OwnWork::COUNT]);
         assert_eq!(limit.used_bytes(Purpose::Requests), 256 * MIB);
 
-        for account in [
-            limit.own_account(OwnWork::Commits),
-            &limit.user_account("d"),
-        ] {
-            assert!(reserve(account, 1024).is_ok(), "small work passes");
-        }
+        assert!(reserve(&limit.user_account("d"), 1024).is_ok());
+        let commits = limit.own_account(OwnWork::Commits);
+        assert!(reserve(commits, 1024).is_err(), "the pool is full");
+    }
+
+    #[test]
+    fn small_work_passes_a_large_piece_but_stays_within_the_pool() {
+        let limit = MemoryLimit::new(256 * MIB);
+        let _users = ["a", "b", "c"].map(|user| fill(&limit.user_account(user)));
+        let commits = limit.own_account(OwnWork::Commits);
+        let _large = reserve(commits, 40 * MIB).expect("the account is unused");
+        let small = Vec::from_iter(std::iter::from_fn(|| reserve(commits, MIB / 16).ok()));
+        assert_eq!(small.len(), 8 * 16);
+        assert_eq!(limit.used_bytes(Purpose::Requests), 256 * MIB);
     }
 
     #[test]

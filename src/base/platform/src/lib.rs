@@ -26,6 +26,7 @@ mod range_index;
 #[cfg(feature = "server")]
 pub mod sync_mark;
 pub mod task;
+mod task_group;
 pub mod thread;
 #[cfg(feature = "server")]
 pub mod usage;
@@ -45,6 +46,7 @@ pub use gathering::Gathering;
 pub use keyed_locks::KeyedLocks;
 #[cfg(feature = "server")]
 pub use range_index::RangeIndex;
+pub use task_group::TaskGroup;
 pub use thread::spawn_blocking;
 
 /// Whether this build contains failpoints. A release build has none.

@@ -37,7 +37,9 @@ use kvorum_member::requests::{backup, history, protections};
 use kvorum_member::security::NodeSecurity;
 use kvorum_member::txn_driver::{self, TxnRouter};
 use kvorum_member::{calls, cluster_map, stall_detector};
-use kvorum_multiraft::{ELECTION_INTERVAL, Group, MultiRaft, MultiRaftConfig, Timing};
+use kvorum_multiraft::{
+    ELECTION_INTERVAL, Group, INDEX_BYTES_PER_ENTRY, MultiRaft, MultiRaftConfig, Timing,
+};
 use kvorum_platform::{ByteSemaphore, task};
 use kvorum_replica::clocks;
 use kvorum_replica::peer_call::CallHandlers;
@@ -365,6 +367,7 @@ fn raft_timing(config: &NodeConfig) -> Timing {
     Timing {
         log_caches_bytes: tuned("log_caches_bytes", budget.log_caches_bytes),
         log_index_bytes: tuned("log_index_bytes", budget.log_index_bytes),
+        log_keep_total_entries: budget.recent_log_index_bytes as u64 / INDEX_BYTES_PER_ENTRY,
         ..config.timing.clone()
     }
 }

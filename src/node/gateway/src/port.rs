@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -62,8 +62,8 @@ impl PortSettings {
         }
     }
 
-    fn server(&self) -> Builder<TokioExecutor> {
-        let mut server = Builder::new(TokioExecutor::new());
+    fn server(&self) -> Builder<CallExecutor> {
+        let mut server = Builder::new(CallExecutor::default());
         server
             .http1()
             .timer(TokioTimer::new())
@@ -86,6 +86,16 @@ impl PortSettings {
             HttpVersion::Http2 => server.http2_only(),
             HttpVersion::Both => server,
         }
+    }
+}
+
+/// Runs the calls of one connection, so that a burst of them doesn't delay other connections.
+#[derive(Clone, Default)]
+struct CallExecutor(kvorum_platform::TaskGroup);
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
+    fn execute(&self, call: F) {
+        self.0.spawn(call);
     }
 }
 

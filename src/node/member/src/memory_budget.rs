@@ -7,7 +7,8 @@
 //! | write buffers | 64 MiB | 1/8, up to 512 MiB in total |
 //! | log caches of all replicas | 16 MiB | 1/32 |
 //! | index of the log entries that other nodes lack | 32 MiB | 1/16 |
-//! | the rest: the program, replication, compactions, the allocator's reserve | 112 MiB | the rest |
+//! | index of the recent log entries | 16 MiB | 1/32 |
+//! | the rest: the program, replication, compactions, the allocator's reserve | 96 MiB | the rest |
 //!
 //! Below 512 MiB, only the calls, the log caches and the log index get less.
 
@@ -34,7 +35,9 @@ pub struct MemoryBudget {
     /// Includes the buffers that are being flushed, or that a long read keeps.
     pub write_buffer_bytes: usize,
     pub log_caches_bytes: usize,
+    /// For the entries that other nodes lack.
     pub log_index_bytes: usize,
+    pub recent_log_index_bytes: usize,
 }
 
 impl MemoryBudget {
@@ -48,6 +51,7 @@ impl MemoryBudget {
             write_buffer_bytes: (limit_bytes / 8).clamp(64 * MIB, MAX_WRITE_BUFFER_BYTES),
             log_caches_bytes: limit_bytes / 32,
             log_index_bytes: limit_bytes / 16,
+            recent_log_index_bytes: limit_bytes / 32,
         }
     }
 
@@ -58,17 +62,18 @@ impl MemoryBudget {
 
     /// Returns the name and the size of each part.
     pub fn parts(&self) -> [(&'static str, usize); 6] {
+        let log_index_bytes = self.log_index_bytes + self.recent_log_index_bytes;
         let named_bytes = self.calls_bytes
             + self.block_cache_bytes
             + self.write_buffer_bytes
             + self.log_caches_bytes
-            + self.log_index_bytes;
+            + log_index_bytes;
         [
             ("calls", self.calls_bytes),
             ("block_cache", self.block_cache_bytes),
             ("write_buffers", self.write_buffer_bytes),
             ("log_caches", self.log_caches_bytes),
-            ("log_index", self.log_index_bytes),
+            ("log_index", log_index_bytes),
             ("other", self.limit_bytes - named_bytes),
         ]
     }
@@ -156,9 +161,9 @@ mod tests {
                 .parts()
                 .map(|(_, size_bytes)| size_bytes / MIB)
         };
-        assert_eq!(parts_mib(384), [128, 32, 64, 12, 24, 124]);
-        assert_eq!(parts_mib(512), [256, 32, 64, 16, 32, 112]);
-        assert_eq!(parts_mib(4096), [2048, 704, 512, 128, 256, 448]);
+        assert_eq!(parts_mib(384), [128, 32, 64, 12, 36, 112]);
+        assert_eq!(parts_mib(512), [256, 32, 64, 16, 48, 96]);
+        assert_eq!(parts_mib(4096), [2048, 704, 512, 128, 384, 320]);
     }
 
     #[test]

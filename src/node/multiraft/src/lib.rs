@@ -107,7 +107,7 @@ pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};
 pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
 pub use kvorum_raft_log::{
-    DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog,
+    DiskSegments, INDEX_BYTES_PER_ENTRY, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog,
 };
 pub use leadership::{LeaderToken, Leadership, ReadIndex};
 pub use log::discarded::{DiscardHandler, DiscardedEntries, DiscardedWrite};

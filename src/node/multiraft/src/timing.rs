@@ -29,6 +29,9 @@ pub struct Timing {
     pub log_keep_bytes: u64,
     /// When a log contains this many applied entries, the older half of them is purged.
     pub log_keep_entries: u64,
+    /// When all logs of the node together have more entries than this, apart from those that other replicas have missed,
+    /// each log is shortened by the same factor, until about a third of this number is left.
+    pub log_keep_total_entries: u64,
     /// Applied entries older than this are purged even from a short log, so that a restart has little to
     /// read.
     pub log_keep_age: Duration,
@@ -69,6 +72,7 @@ impl Default for Timing {
             hibernate_after: Duration::from_secs(10),
             log_keep_bytes: 144 * 1024 * 1024,
             log_keep_entries: 20_000,
+            log_keep_total_entries: 400_000,
             log_keep_age: Duration::from_secs(600),
             log_backlog_bytes: 8 * 1024 * 1024 * 1024,
             log_check_interval: Duration::from_secs(1),

@@ -248,6 +248,13 @@ impl SegmentLog {
         self.index.read().total_used_bytes()
     }
 
+    /// Returns the number of entries that have not been purged.
+    pub fn entry_count(&self) -> u64 {
+        let index = self.index.read();
+        let counts = index.groups.values().map(|group| group.entries.len());
+        counts.sum::<usize>() as u64
+    }
+
     /// Returns the index of a group's last entry that is not in the newest `kept_bytes` of the files. Segments count
     /// with their nominal size.
     pub fn purge_point(&self, group: ShardId, kept_bytes: u64) -> Option<u64> {

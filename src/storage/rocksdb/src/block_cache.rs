@@ -24,7 +24,7 @@ const WHOLE_METADATA: &str = "{partition_filters=false;index_type=kBinarySearch}
 const PARTITIONED_METADATA: &str = "{partition_filters=true;index_type=kTwoLevelIndexSearch}";
 
 /// Returns whether files may have partitioned metadata. RocksDB 7 reads a partition of an index from the disk even for a
-/// cache-only read (see findings/rocksdb-cache-only-read-reads-index-partitions.sh). A disk that hangs would then block the
+/// cache-only read (see docs/decisions/storage/rocksdb.md). A disk that hangs would then block the
 /// threads that serve all requests.
 pub(super) fn supports_partitions() -> bool {
     crate::writer_version::LINKED_MAJOR != "7"

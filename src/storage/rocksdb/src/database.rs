@@ -23,19 +23,18 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBPinnableSlice, DBRawIteratorWithThreadMode,
-    FlushOptions, Options, ReadOptions, SnapshotWithThreadMode, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBPinnableSlice, FlushOptions, Options, ReadOptions,
+    SnapshotWithThreadMode, WriteOptions,
 };
 
 use super::block_cache::BlockCache;
 use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
+use super::table_cursor::TableCursor;
 use super::verified_scan::{self, VerifiedRows};
 use kvorum_platform::sync_mark::SyncMark;
-use kvorum_rows::engine::{
-    BorrowedRow, CorruptionHandler, Family, GcState, ReadTier, RowCursor, RowIter, not_cached,
-};
+use kvorum_rows::engine::{CorruptionHandler, Family, GcState, ReadTier, RowIter, not_cached};
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
@@ -231,7 +230,7 @@ impl Database {
     }
 
     /// Starts a flush of all tables. RocksDB 11.8 can return as soon as an earlier flush has ended (see
-    /// findings/rocksdb-atomic-flush-returns-early.sh), so check [`is_flushing`](Self::is_flushing) afterwards.
+    /// docs/decisions/storage/rocksdb.md), so check [`is_flushing`](Self::is_flushing) afterwards.
     pub fn flush(&self) -> Result<()> {
         let tables = self.all_tables()?;
         let _one_at_a_time = self.flushing.lock();
@@ -283,11 +282,11 @@ const BULK_READ_BYTES: usize = 64 * 1024;
 /// Registers the reads that can wait for the disk, so that the node notices if one hangs. Contains `None`, and does
 /// nothing, if the reader uses only the memory, or if operations are not tracked.
 #[derive(Clone, Copy)]
-struct PendingReads<'a>(Option<&'a PendingOperations>);
+pub(super) struct PendingReads<'a>(Option<&'a PendingOperations>);
 
 impl<'a> PendingReads<'a> {
     /// Registers a read of this number of keys. It may take as long as reading one page of a file for each key.
-    fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
+    pub fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
         const PAGE_BYTES: u64 = 16 * 1024;
         let pending = self.0?;
         Some(pending.begin_large(DiskOperation::StoreRead, keys as u64 * PAGE_BYTES))
@@ -372,7 +371,7 @@ impl TableReader<'_> {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'r> {
-        self.scan_with(|| self.options(), table, range, direction)
+        self.scan_with(move || self.options(), table, range, direction)
     }
 
     /// Like [`scan`](Self::scan), but reads larger parts of the files, and doesn't add them to the cache.
@@ -382,7 +381,7 @@ impl TableReader<'_> {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'r> {
-        let new_options = || {
+        let new_options = move || {
             let mut options = self.options();
             options.fill_cache(false);
             options.set_readahead_size(BULK_READ_BYTES);
@@ -393,43 +392,52 @@ impl TableReader<'_> {
 
     fn scan_with<'r>(
         &'r self,
-        new_options: impl Fn() -> ReadOptions,
+        new_options: impl Fn() -> ReadOptions + 'r,
         table: &'r ColumnFamily,
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'r> {
-        let mut options = new_options();
         if !verified_scan::is_needed() {
-            return self.iterate(options, table, range, direction);
+            return self.iterate(new_options, table, range, direction);
         }
 
-        #[allow(deprecated, reason = "only old versions of RocksDB get this option")]
-        options.set_ignore_range_deletions(true);
         let get_options = new_options();
+        let candidate_options = move || {
+            let mut options = new_options();
+            #[allow(deprecated, reason = "only old versions of RocksDB get this option")]
+            options.set_ignore_range_deletions(true);
+            options
+        };
         RowIter::new(VerifiedRows {
-            candidates: self.iterate(options, table, range, direction),
+            candidates: self.iterate(candidate_options, table, range, direction),
             exists: move |key: &[u8]| Ok(self.get_with(&get_options, table, key)?.is_some()),
             max_skipped_rows: (self.tier == ReadTier::Memory).then_some(MAX_SKIPPED_ROWS),
         })
     }
 
-    fn iterate(
-        &self,
-        mut options: ReadOptions,
-        table: &ColumnFamily,
+    fn iterate<'r>(
+        &'r self,
+        new_options: impl Fn() -> ReadOptions + 'r,
+        table: &'r ColumnFamily,
         range: &KeyRange,
         direction: Direction,
-    ) -> RowIter<'_> {
-        options.set_iterate_lower_bound(range.start.to_vec());
-        if let Some(end) = &range.end {
-            options.set_iterate_upper_bound(end.to_vec());
-        }
-        RowIter::new(RocksRows {
-            rows: self.db.raw_iterator_cf_opt(table, options),
+    ) -> RowIter<'r> {
+        let range = range.clone();
+        let open = move || {
+            let mut options = new_options();
+            options.set_iterate_lower_bound(range.start.to_vec());
+            if let Some(end) = &range.end {
+                options.set_iterate_upper_bound(end.to_vec());
+            }
+            self.db.raw_iterator_cf_opt(table, options)
+        };
+        let has_snapshot = self.snapshot.is_some();
+        RowIter::new(TableCursor::new(
+            open,
+            has_snapshot,
             direction,
-            has_begun: false,
-            pending: self.pending,
-        })
+            self.pending,
+        ))
     }
 
     pub fn last_key(&self, table: &ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
@@ -441,44 +449,11 @@ impl TableReader<'_> {
     }
 }
 
-/// Moves only when a row is requested, because the next row may be large, or behind many deleted ones.
-struct RocksRows<'a> {
-    rows: DBRawIteratorWithThreadMode<'a, DB>,
-    direction: Direction,
-    has_begun: bool,
-    pending: PendingReads<'a>,
-}
-
-impl RowCursor for RocksRows<'_> {
-    fn advance(&mut self) -> Result<Option<BorrowedRow<'_>>> {
-        let rows = &mut self.rows;
-        let _pending = self.pending.begin(1);
-        match self.direction {
-            Direction::Forward if self.has_begun => rows.next(),
-            Direction::Reverse if self.has_begun => rows.prev(),
-            Direction::Forward => rows.seek_to_first(),
-            Direction::Reverse => rows.seek_to_last(),
-        }
-        self.has_begun = true;
-
-        let row = rows.item();
-        if row.is_none() {
-            // Only the status tells an error from the end of the range.
-            rows.status().map_err(|error| read_error(&error))?;
-        }
-        Ok(row)
-    }
-
-    fn current(&self) -> Option<BorrowedRow<'_>> {
-        self.rows.item()
-    }
-}
-
 fn mentions_any(text: &str, causes: &[&str]) -> bool {
     causes.iter().any(|cause| text.contains(cause))
 }
 
-fn read_error(error: &rocksdb::Error) -> Error {
+pub(super) fn read_error(error: &rocksdb::Error) -> Error {
     if error.kind() == rocksdb::ErrorKind::Incomplete {
         return not_cached();
     }

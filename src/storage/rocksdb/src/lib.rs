@@ -37,6 +37,7 @@ mod read_ahead;
 mod staged_contents;
 mod staged_view;
 mod staging;
+mod table_cursor;
 mod throttle;
 mod verified_scan;
 mod write_back;

@@ -61,7 +61,7 @@ fn base_options(family: Family) -> Options {
     const FILES_BY_KEYSPACE: &str =
         "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1}";
     // When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
-    // numbers (see findings/rocksdb-snapshots-rewrite-files.sh). Rows that arrive in key order would all be written once
+    // numbers (see docs/decisions/storage/rocksdb.md). Rows that arrive in key order would all be written once
     // more: those of the shard history, of imports, and of restores. This option delays such rewrites by thirty days.
     const DELAYED_REWRITES: &str = "bottommost_file_compaction_delay=2592000";
 

@@ -1,7 +1,7 @@
 //! Scans that report all errors, for versions of RocksDB whose iterators can lose one.
 //!
 //! Before 8.7, an iterator that can't read the first block of a file skips the rest of that level, and reports success
-//! (see findings/rocksdb-scan-ends-silently-at-unreadable-file.sh). A miss in the cache is enough for this, and so is a
+//! (see docs/decisions/storage/rocksdb.md). A miss in the cache is enough for this, and so is a
 //! damaged block. The defect is in the code for range deletions. So with these versions, the iterator ignores range
 //! deletions, and a get checks whether each of its rows still exists.
 

@@ -1,7 +1,8 @@
 //! The memory that written rows really take.
 //!
 //! The write budget only determines when a buffer is written back, and when the memtables are flushed. The old ones stay in
-//! memory beside the new ones until the flush has ended, and as long as a read uses them.
+//! memory beside the new ones until the flush has ended, and until all reads have
+//! [replaced their iterators](super::table_cursor).
 
 /// Returns the largest [write budget](crate::RocksOptions::write_buffer_bytes) that needs no more than `memory_bytes`
 /// during a flush or a long read.
@@ -49,5 +50,46 @@ mod tests {
         // The engine has three buffers of its own, and the read keeps two older ones.
         let total_bytes = memtable_bytes + 5 * options.buffer_bytes();
         assert!(total_bytes <= MEMORY_BYTES, "{total_bytes}");
+    }
+
+    #[test]
+    fn overlapping_long_reads_keep_no_flushed_memtables_and_still_see_their_snapshots() {
+        const ROWS: usize = 3 * crate::table_cursor::ITERATOR_BYTES / 1024;
+        let dir = tempfile::tempdir().expect("a directory");
+        let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
+        let table = database.table(Family::Current.name()).expect("exists");
+        let write_all = |byte: u8| {
+            let mut batch = rocksdb::WriteBatch::default();
+            for key in 0..ROWS {
+                batch.put_cf(table, key.to_be_bytes(), [byte; 1024]);
+            }
+            database.write(batch).expect("writes");
+        };
+        let memtable_bytes = || {
+            let memtables = database.property_of_tables("rocksdb.size-all-mem-tables");
+            memtables.sum::<u64>() as usize
+        };
+
+        write_all(1);
+        let first = database.snapshot(ReadTier::Disk);
+        let mut forward = first.scan(table, &KeyRange::all(), Direction::Forward);
+        database.flush().expect("flushes");
+        write_all(2);
+        let second = database.snapshot(ReadTier::Disk);
+        let mut reverse = second.scan(table, &KeyRange::all(), Direction::Reverse);
+        database.flush().expect("flushes");
+        assert!(memtable_bytes() > 2 * ROWS * 1024);
+
+        for position in 0..ROWS {
+            let rows = [
+                (forward.next(), position, 1),
+                (reverse.next(), ROWS - 1 - position, 2),
+            ];
+            for (row, key, byte) in rows {
+                let row = row.expect("a row").expect("reads");
+                assert_eq!((&row.0[..], row.1[0]), (&key.to_be_bytes()[..], byte));
+            }
+        }
+        assert!(memtable_bytes() < ROWS * 1024 / 4);
     }
 }

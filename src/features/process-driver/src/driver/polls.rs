@@ -22,7 +22,6 @@ use crate::engine::ProcessEngine;
 use crate::pollers::{PolledTasks, Poller};
 use crate::queues::{PollResult, QueuedTask, TaskOffer};
 use crate::waiters::WaitDeadline;
-use kvorum_platform::task::spawn;
 use kvorum_types::Result;
 
 /// When a poll stops accepting new tasks, other tasks may already be on their way to it. This is how long the
@@ -153,7 +152,8 @@ impl<E: ProcessEngine> Driver<E> {
         let (send, polled) = PolledTasks::direct();
         for task in tasks {
             let poller = Poller::direct(queue, worker, &send);
-            spawn(kvorum_memory::inherit(self.clone().dispatch(task, poller)));
+            self.tasks
+                .spawn(kvorum_memory::inherit(self.clone().dispatch(task, poller)));
         }
         polled
     }
@@ -183,7 +183,7 @@ impl<E: ProcessEngine> Driver<E> {
     /// Makes a task ready again in the background, because it didn't reach its worker.
     pub fn return_task(&self, task: E::Task) {
         let Ok(engine) = self.engine() else { return };
-        spawn(async move {
+        self.tasks.spawn(async move {
             if let Err(error) = engine.take_back(task).await {
                 // No retry is needed: the task is attempted again after its timeout.
                 tracing::debug!(%error, "can't return a task that didn't reach its worker");

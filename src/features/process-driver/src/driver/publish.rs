@@ -10,7 +10,6 @@ use super::state::Driver;
 use crate::engine::ProcessEngine;
 use crate::queues::QueueEvent;
 use crate::task_index::{IndexEntries, ReadyTask};
-use kvorum_platform::task::spawn;
 
 /// An older task that enters the memory is only being read again, and doesn't count as added.
 const MAX_NEW_TASK_AGE_MS: u64 = 5_000;
@@ -142,7 +141,7 @@ impl<E: ProcessEngine> Driver<E> {
         let driver = self.clone();
         let key = key.clone();
         self.delivering.lock().insert(key.clone());
-        spawn(async move {
+        self.tasks.spawn(async move {
             let delivered = delivery.await;
             driver.delivering.lock().remove(&key);
             match delivered {

@@ -27,6 +27,7 @@ use crate::store::{EngineShard, ShardStore};
 use crate::timers::Timers;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
+use kvorum_platform::TaskGroup;
 use kvorum_types::codec::keyspace::SAGA;
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -52,6 +53,8 @@ pub struct Driver<E: ProcessEngine> {
     pub queues: Arc<TaskQueues<E::Task>>,
     pub buckets: TokenBuckets,
     pub stopping: CancellationToken,
+    /// Runs the work that calls start, so that a burst of them doesn't delay other clients of the node.
+    pub tasks: TaskGroup,
     pub(super) timers: Timers,
     pub(super) processes: ObjectLocks<CachedProcess<E::State>>,
     pub(super) records: RecordWork,
@@ -92,6 +95,7 @@ impl<E: ProcessEngine> Driver<E> {
             caches,
             buckets: TokenBuckets::default(),
             stopping: CancellationToken::new(),
+            tasks: TaskGroup::default(),
             processes: ObjectLocks::default(),
             records: RecordWork::default(),
             background: BackgroundWork::default(),

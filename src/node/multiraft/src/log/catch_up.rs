@@ -39,6 +39,8 @@ pub(super) struct CatchUpLogs {
     groups: BTreeMap<ShardId, BTreeMap<NodeId, MemberPosition>>,
     /// The total size of the backlogs that are being kept.
     kept_bytes: u64,
+    /// The number of their entries.
+    pub kept_entries: u64,
 }
 
 impl CatchUpLogs {
@@ -64,6 +66,7 @@ impl CatchUpLogs {
             *group.catch_up_after.lock() = admitted.get(&group.id()).map(|backlog| backlog.after);
         }
         self.kept_bytes = admitted.values().map(|backlog| backlog.size_bytes).sum();
+        self.kept_entries = admitted.values().map(|backlog| backlog.entries).sum();
         metrics::gauge!("kvorum_log_backlog_bytes").set(self.kept_bytes as f64);
     }
 

@@ -9,7 +9,9 @@
 //! after                    | A B A B q
 //! ```
 //!
-//! The limits for the count and the age apply to each group. Each exceeded limit yields a *target*: the index up to which it
+//! The count has a limit for the node, too, because the index of all entries is in memory. It shortens all logs at once.
+//!
+//! Another limit for the count, and the one for the age, apply to each group. Each exceeded limit yields a *target*: the index up to which it
 //! wants the log purged. The highest target wins, but is lowered if other replicas still need the entries.
 //!
 //! The age of single entries is not tracked. Instead, each group has a *mark*: its applied index at some earlier time. For
@@ -82,9 +84,13 @@ impl PurgePlanner {
             self.schedule
                 .begin_if_due(used_bytes, written_bytes, env.timing.log_keep_bytes);
 
-        // A purge by size concerns all groups. Otherwise, only the count and the age of the entries are checked, and
+        let entries = env.writer.segments.entry_count();
+        let recent_entries = entries.saturating_sub(self.catch_up.kept_entries);
+        let purges_by_count = recent_entries > env.timing.log_keep_total_entries;
+
+        // A limit of the node concerns all groups. Otherwise, only the count and the age of the entries are checked, and
         // only in the groups that `scan` selects for this round.
-        let groups = if purges_by_size {
+        let groups = if purges_by_size || purges_by_count {
             registry.groups()
         } else {
             self.scan.next_in(registry)
@@ -97,7 +103,10 @@ impl PurgePlanner {
 
         let mut due = Vec::new();
         for group in groups {
-            let target = size_targets.get(&group.id()).copied();
+            let mut target = size_targets.get(&group.id()).copied();
+            if purges_by_count {
+                target = target.max(target_by_count(&group, recent_entries));
+            }
             if let Some(index) = purge_index(&group, &mut self.marks, target) {
                 due.push((group, index));
             }
@@ -160,11 +169,11 @@ impl AppliedMark {
 }
 
 /// Returns the index up to which a group's log should be purged, or `None` if the log is within all limits.
-/// `by_size` is the index that the size of all logs calls for, if any. Also renews the group's mark if it has expired.
+/// `for_node` is the index that the limits of the node call for, if any. Also renews the group's mark if it has expired.
 fn purge_index(
     group: &Group,
     marks: &mut HashMap<ShardId, AppliedMark>,
-    by_size: Option<u64>,
+    for_node: Option<u64>,
 ) -> Option<u64> {
     let core = group.core();
     let timing = &group.env.timing;
@@ -184,7 +193,7 @@ fn purge_index(
     let by_age = mark.renew_if_expired(applied, timing.log_keep_age);
 
     // The limit that purges the most entries wins. `None`, for a limit that is not exceeded, is less than any index.
-    let target = by_size.max(by_count).max(by_age);
+    let target = for_node.max(by_count).max(by_age);
 
     // The receiver of a snapshot (a *copy*) needs the entries that follow the snapshot. Members that are down or behind
     // need the entries that they have missed. Each limit is the last index that may be purged, or `None` if nobody
@@ -200,6 +209,15 @@ fn purge_index(
     }
 
     if index >= first { Some(index) } else { None }
+}
+
+/// Returns the index up to which a group is purged, so that a third of `log_keep_total_entries` is left of the node's
+/// `total_entries`.
+fn target_by_count(group: &Group, total_entries: u64) -> Option<u64> {
+    let (first, last) = group.core().log.bounds()?;
+    let kept_in_total = group.env.timing.log_keep_total_entries / 3;
+    let kept = (last + 1 - first) * kept_in_total / total_entries;
+    last.checked_sub(kept)
 }
 
 /// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the

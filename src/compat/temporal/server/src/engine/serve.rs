@@ -93,7 +93,7 @@ impl WorkflowEngine {
         // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
         // The request's memory stays reserved until then.
         let engine = self.clone();
-        kvorum_process_driver::spawn(kvorum_memory::inherit(async move {
+        self.driver.tasks.spawn(kvorum_memory::inherit(async move {
             let reply = match cancelled.run_until_cancelled(engine.driver.ready()).await {
                 Some(()) => engine.serve_call(call, deadline, cancelled).await,
                 None => Err(stopped().into()),

@@ -381,3 +381,20 @@ async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_ent
     assert!(sent.0.load(Ordering::Relaxed) > 0);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn the_recent_entries_of_a_node_are_limited_although_no_log_exceeds_its_own_limit() {
+    let timing = Timing {
+        log_keep_total_entries: 90,
+        ..Timing::fast()
+    };
+    let cluster = Cluster::start(3, timing).await;
+    cluster.create_group().await;
+    cluster.execute_all(puts(0..300, 10)).await;
+    cluster.converge().await;
+    tokio::time::sleep(3 * cluster.timing.log_check_interval).await;
+    for id in 1..=3 {
+        let entries = cluster.group(node(id)).env.writer.segments.entry_count();
+        assert!((25..=90).contains(&entries), "node {id} has {entries}");
+    }
+}
