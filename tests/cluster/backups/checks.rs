@@ -75,7 +75,9 @@ async fn a_deletion_is_advised_only_if_the_restore_would_then_succeed() -> Resul
 
     let advice = backups.fail(on(&cluster), "restore --prefix old/", 2);
     assert!(
-        advice.contains("kvorum backup create") && advice.contains(ADVICE),
+        advice.contains("--as-prefix")
+            && advice.contains("kvorum backup create")
+            && advice.contains(ADVICE),
         "{advice}"
     );
     assert_eq!(rows(&client, ScanOptions::all()).await, own);

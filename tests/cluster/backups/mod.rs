@@ -1,5 +1,6 @@
 //! Tests backups of running clusters, and their restore into other clusters.
 
+mod beside;
 mod checks;
 mod mock_bucket;
 mod offline;

@@ -41,7 +41,8 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
     }))
 }
 
-/// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
+/// Stops an unfinished restore, and deletes all keys with its prefix, which is
+/// [`as_prefix`](crate::RestoreOptions::as_prefix) if it has one. Without a prefix, also deletes all sagas,
 /// workflows, indexes and leases. Then brings the target online. A restore that was still verifying its files has
 /// written nothing, so nothing is deleted, and the result is `false`.
 ///
@@ -68,6 +69,9 @@ pub async fn abandon_restore(
         writer.release(&state).await?;
         return Ok(false);
     }
+
+    // A tuple and its bytes name the same record, but the bytes select more keys than the restore has taken offline.
+    let prefix = state.options.prefix.as_ref();
 
     // This takes over the record. If the restore is still running, its next write fails.
     writer.take_offline(&state).await?;

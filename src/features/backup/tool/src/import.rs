@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::restore_record::{
-    IMPORT, RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
+    IMPORT, RecordedOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
 use crate::target::{
     MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, next_rows,
@@ -48,7 +48,7 @@ impl<'a> ImportTarget<'a> {
         replaces: bool,
     ) -> Result<Self> {
         let prefix = KeyPrefix::plain(prefix);
-        let options = RestoreOptions {
+        let options = RecordedOptions {
             prefix: Some(prefix.clone()),
             ..Default::default()
         };

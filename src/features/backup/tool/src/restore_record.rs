@@ -32,11 +32,17 @@ use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, Replaces, keyspace};
-use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, RangeAccess, Result, Timestamp};
+use kvorum_types::{
+    Error, ErrorKind, KeyPrefix, KeyRange, RangeAccess, Result, Timestamp, escape, printable,
+    unescape,
+};
 
 /// An import from etcd uses the same record as a restore. [`RestoreProgress::backup`] then has this value, and
 /// [`RestoreProgress::cluster_id`] describes the source of the import.
 pub(crate) const IMPORT: &str = "etcd-import";
+/// In the stored record of a restore under another prefix, the backup's id is followed by this text and by the escaped
+/// source prefix. Programs of earlier releases find no such backup, so they can abandon the restore, but not continue it.
+const SOURCE_SEPARATOR: &str = " with the prefix ";
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCHES_AT_A_TIME: usize = 4;
@@ -44,23 +50,24 @@ const EPOCH_RETRIES: usize = 5;
 /// A read at this timestamp returns the latest value.
 const LATEST: Timestamp = Timestamp::ZERO;
 
-/// What to restore.
+/// The options that must be the same when a restore is continued.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct RestoreOptions {
+pub(crate) struct RecordedOptions {
     /// The timestamp whose state is restored. `None` stands for the newest backup.
     pub at: Option<Timestamp>,
-    /// Restores only the keys with this prefix, and no indexes, sagas or users. The cluster may contain other keys.
+    /// The prefix of the keys that the restore writes, and takes offline.
     pub prefix: Option<KeyPrefix>,
-    /// Omits sagas and their schedules, but not their definitions.
     pub without_sagas: bool,
-    /// Restores even if the cluster will delete some of the keys, because their leases are not restored. This option
-    /// is not stored, so it may differ when an interrupted restore is continued.
+    /// The prefix that the keys have in the backup, if it differs. It is stored after [`SOURCE_SEPARATOR`].
     #[serde(skip)]
-    pub allow_missing_leases: bool,
-    /// Restores even if an import or the restore of a prefix was unfinished at the restored timestamp, and leaves out its
-    /// keys. This option is not stored either.
-    #[serde(skip)]
-    pub allow_unfinished: bool,
+    pub renamed_from: Option<KeyPrefix>,
+}
+
+impl RecordedOptions {
+    /// Returns the prefix that the restored keys have in the backup.
+    pub fn source_prefix(&self) -> Option<&KeyPrefix> {
+        self.renamed_from.as_ref().or(self.prefix.as_ref())
+    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -69,7 +76,7 @@ pub(crate) struct RestoreProgress {
     pub cluster_id: String,
     /// The id of the last backup that the restore uses.
     pub backup: String,
-    pub options: RestoreOptions,
+    pub options: RecordedOptions,
     /// The number of key ranges that are written at the same time. It determines the order of the files.
     pub ranges: usize,
     pub files_verified: usize,
@@ -126,7 +133,7 @@ impl RestoreProgress {
         target: &Client,
         cluster_id: String,
         backup: String,
-        options: RestoreOptions,
+        options: RecordedOptions,
     ) -> Self {
         Self {
             cluster_id,
@@ -139,10 +146,37 @@ impl RestoreProgress {
 
     pub fn decode(value: &[u8]) -> Result<Self> {
         let row: ProgressRow = codec::decode(value, "the progress of a restore")?;
-        Ok(Self {
+        let mut progress = Self {
             is_complete: row.is_complete,
             ..row.progress
-        })
+        };
+        if let Some((backup, source)) = progress.backup.split_once(SOURCE_SEPARATOR) {
+            let (Some(bytes), Some(target)) = (unescape(source), &progress.options.prefix) else {
+                return Err(Error::corrupt(
+                    "the progress of a restore has an invalid source prefix",
+                ));
+            };
+            progress.options.renamed_from = Some(KeyPrefix {
+                bytes: bytes.into(),
+                is_tuple: target.is_tuple,
+            });
+            progress.backup = backup.to_owned();
+        }
+        Ok(progress)
+    }
+
+    fn encode(&self, command_id: u128) -> Bytes {
+        let mut progress = self.clone();
+        if let Some(source) = &self.options.renamed_from {
+            progress.backup += SOURCE_SEPARATOR;
+            progress.backup += &escape(&source.bytes);
+        }
+        let row = ProgressRow {
+            command_id,
+            progress,
+            is_complete: self.is_complete,
+        };
+        codec::encode(&row).into()
     }
 }
 
@@ -161,7 +195,7 @@ pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestorePr
 
 /// Fails if an unfinished restore with another prefix overlaps this one. Finishing or abandoning it later would destroy the
 /// keys of this one.
-pub(crate) async fn check_no_overlap(client: &Client, options: &RestoreOptions) -> Result<()> {
+pub(crate) async fn check_no_overlap(client: &Client, options: &RecordedOptions) -> Result<()> {
     let own_keys = key_range(options.prefix.as_ref());
     for other in unfinished_restores(client).await? {
         let other_keys = key_range(other.options.prefix.as_ref());
@@ -184,8 +218,16 @@ pub(crate) fn other_restore(other: &RestoreProgress) -> Error {
             format!("backup {backup} of cluster {cluster_id}"),
         )
     };
+    let renaming = match (&other.options.renamed_from, &other.options.prefix) {
+        (Some(old), Some(new)) => format!(
+            " It restores the prefix {} as {}.",
+            printable(&old.bytes),
+            printable(&new.bytes)
+        ),
+        _ => String::new(),
+    };
     Error::invalid(format!(
-        "another {what}, from {source}, is unfinished. Nothing was written: rerun that {what} with its original \
+        "another {what}, from {source}, is unfinished.{renaming} Nothing was written: rerun that {what} with its original \
          location and options, or delete its data with `kvorum backup abandon-restore`"
     ))
 }
@@ -230,12 +272,10 @@ impl<'a> RestoreWriter<'a> {
     }
 
     fn record_of(&self, progress: &RestoreProgress) -> BackupRow {
-        let row = ProgressRow {
-            command_id: self.command_id,
-            progress: progress.clone(),
-            is_complete: progress.is_complete,
-        };
-        plain_row(self.record.key.clone(), Some(codec::encode(&row).into()))
+        plain_row(
+            self.record.key.clone(),
+            Some(progress.encode(self.command_id)),
+        )
     }
 
     /// Creates the record or takes it over. Then takes the target offline, and waits until no transaction of a client can
@@ -320,6 +360,19 @@ impl<'a> RestoreWriter<'a> {
             .await
     }
 
+    /// Writes the last changes of some keys, sorted by key. If a unique value has moved to a key in another transaction,
+    /// the index sees a duplicate. The keys are then deleted first, which frees their values.
+    pub async fn write_changes(&self, rows: &[BackupRow]) -> Result<()> {
+        match self.write(rows).await {
+            Err(error) if error.is_duplicate() => {
+                let deletions = rows.iter().map(|row| plain_row(row.key.clone(), None));
+                self.write(&Vec::from_iter(deletions)).await?;
+                self.write(rows).await
+            }
+            written => written,
+        }
+    }
+
     /// Ends a restore that has written all its rows. The users are added in the transaction that marks it as complete, so
     /// an abandoned restore leaves none behind.
     pub async fn complete(
@@ -390,4 +443,27 @@ fn batch_length(rows: &[BackupRow]) -> usize {
         length += 1;
     }
     length
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_keeps_the_source_prefix() {
+        for source in [&b"old/"[..], b"\x02\xff\\\0", SOURCE_SEPARATOR.as_bytes()] {
+            let progress = RestoreProgress {
+                backup: "1-full".into(),
+                options: RecordedOptions {
+                    prefix: Some(KeyPrefix::plain("new/")),
+                    renamed_from: Some(KeyPrefix::plain(source)),
+                    ..RecordedOptions::default()
+                },
+                ..RestoreProgress::default()
+            };
+            let decoded = RestoreProgress::decode(&progress.encode(1)).expect("valid");
+            assert_eq!(decoded.backup, progress.backup);
+            assert_eq!(decoded.options, progress.options);
+        }
+    }
 }

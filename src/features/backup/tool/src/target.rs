@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use kvorum_client::Client;
-use kvorum_definitions::index::{CatalogueEntry, offline_marker_key};
+use kvorum_definitions::index::{CatalogueEntry, IndexDefinition, offline_marker_key};
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
@@ -53,22 +53,42 @@ pub(crate) fn target_ranges(prefix: Option<&KeyPrefix>) -> Vec<KeyRange> {
     ranges
 }
 
-/// Returns the offline markers of the index versions that cover keys with `prefix`.
-pub(crate) async fn index_markers(client: &Client, prefix: &KeyPrefix) -> Result<Vec<KeyRange>> {
-    let mut markers = Vec::new();
+/// Returns the index versions that cover keys with `prefix`.
+pub(crate) async fn covering_indexes(
+    client: &Client,
+    prefix: &KeyPrefix,
+) -> Result<Vec<IndexDefinition>> {
+    let mut definitions = Vec::new();
     let mut records = keyspace::index_records();
     while !records.is_empty() {
         for row in next_rows(client, &mut records).await? {
             let index: CatalogueEntry = codec::decode(&row.value.unwrap_or_default(), "an index")?;
-            for version in index.active.iter().chain(&index.building) {
+            for version in index.active.into_iter().chain(index.building) {
                 if version.spec.keys().intersect(&prefix.range()).is_some() {
-                    let marker = offline_marker_key((index.id, version.number));
-                    markers.push(KeyRange::single(marker));
+                    definitions.push(IndexDefinition::new(
+                        index.id,
+                        version.number,
+                        version.spec,
+                    )?);
                 }
             }
         }
     }
-    Ok(markers)
+    Ok(definitions)
+}
+
+/// Returns the offline markers of the index versions that cover keys with `prefix`.
+pub(crate) async fn index_markers(client: &Client, prefix: &KeyPrefix) -> Result<Vec<KeyRange>> {
+    let indexes = covering_indexes(client, prefix).await?;
+    let markers = indexes
+        .iter()
+        .map(|index| offline_marker_key(index.version_id()));
+    Ok(markers.map(KeyRange::single).collect())
+}
+
+/// Returns whether a row has a value that has not expired at `now`.
+pub(crate) fn is_live(row: &BackupRow, now: Timestamp) -> bool {
+    row.value.is_some() && !(1..=now.unix_ms()).contains(&row.expires_unix_ms)
 }
 
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.

@@ -1,6 +1,7 @@
 //! `kvorum backup`: create, verify and restore backups.
 
 mod location;
+mod restore;
 mod schedule;
 mod show;
 
@@ -19,8 +20,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
 use crate::output::Text;
 use kvorum_backup_tool::{
-    BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions,
-    VerifyReport,
+    BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, VerifyReport,
 };
 use kvorum_types::{Error, Timestamp};
 
@@ -33,6 +33,7 @@ Examples:
   kvorum backup verify /mnt/backups
   kvorum backup restore /mnt/backups                       restore the newest backup into a new cluster
   kvorum backup restore /mnt/backups --prefix order/ --at 2026-12-24T18:00:00Z
+  kvorum backup restore /mnt/backups --prefix order/ --as-prefix restored/order/ --dry-run
   kvorum backup restore snapshot.db                        restore a file from `etcdctl snapshot save`
   kvorum backup abandon-restore                            delete the data of an unfinished restore
   kvorum backup create-key backup.key
@@ -78,33 +79,10 @@ pub enum Command {
     /// Restore a backup into a new cluster, or restore the keys with a prefix.
     ///
     /// Clients can neither read nor write the restored data until it is complete.
-    Restore {
-        #[command(flatten)]
-        location: LocationArgs,
-        /// Restore the state at this timestamp, or at a time in UTC, such as 2026-12-24T18:00:00Z. [default: the
-        /// newest backup]
-        #[arg(long, value_name = "TIME", value_parser = timestamp)]
-        at: Option<Timestamp>,
-        /// Restore only the keys with this prefix. The cluster must have no such keys.
-        #[arg(long, value_name = "PREFIX")]
-        prefix: Option<String>,
-        /// Don't restore sagas, workflows, schedules and namespaces. Needed for a time between two backups that contain any.
-        #[arg(long)]
-        without_sagas: bool,
-        /// Continue even if the cluster will delete some of the restored keys, because their leases are not restored.
-        /// This can happen with --prefix, or with --at in backups of version 1.
-        #[arg(long)]
-        allow_missing_leases: bool,
-        /// Continue even if an import or the restore of a prefix was unfinished at the restored time, and leave out
-        /// its keys.
-        #[arg(long)]
-        allow_unfinished: bool,
-        #[command(flatten)]
-        ranges: ParallelArgs,
-    },
+    Restore(restore::Args),
     /// Give up an unfinished restore or import, delete its data, and let clients use its keys again.
     AbandonRestore {
-        /// The prefix of the restore, if it has one. Only the keys with this prefix are deleted.
+        /// The prefix of the restore, if it has one, or its --as-prefix. Only the keys with this prefix are deleted.
         #[arg(long, value_name = "PREFIX")]
         prefix: Option<String>,
         /// Don't ask for confirmation.
@@ -218,37 +196,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             show::list(context, &entries)?;
         }
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
-        Command::Restore {
-            location,
-            at,
-            prefix,
-            without_sagas,
-            allow_missing_leases,
-            allow_unfinished,
-            ranges,
-        } => {
-            let prefix = prefix
-                .map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex))
-                .transpose()?;
-            let location = location.open(false)?;
-            let client = context.client().await?;
-            let options = RestoreOptions {
-                at,
-                prefix,
-                without_sagas,
-                allow_missing_leases,
-                allow_unfinished,
-            };
-            let report = kvorum_backup_tool::restore(
-                &client,
-                &location,
-                options,
-                ranges.parallel,
-                &progress_bars(),
-            )
-            .await?;
-            show::restored(context, &report)?;
-        }
+        Command::Restore(args) => restore::run(context, args).await?,
         Command::AbandonRestore { prefix, yes } => {
             return abandon_restore(context, prefix, yes).await;
         }

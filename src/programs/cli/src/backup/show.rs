@@ -12,7 +12,8 @@ use crate::objects::{ObjectExt, fields};
 use crate::output::{self, Text, cells, or_dash};
 use crate::progress::{self, Unit};
 use kvorum_backup_tool::{
-    BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport, RestoreReport,
+    BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
+    RestoreOptions, RestoreReport,
 };
 use kvorum_types::Timestamp;
 
@@ -155,12 +156,57 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
     )
 }
 
-pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {
+pub fn restored(
+    context: &CliContext,
+    options: &RestoreOptions,
+    report: &RestoreReport,
+) -> Result<(), CliError> {
+    let (verb, was, were) = if options.dry_run {
+        ("would restore", "would be", "would not be")
+    } else {
+        ("restored", "was", "were not")
+    };
     let mut text = Text::from(format!(
-        "restored the state at {} (timestamp {})",
+        "{verb} the state at {} (timestamp {})",
         time(report.at),
         report.at
     ));
+    let destination = options.as_prefix.as_ref().or(options.prefix.as_ref());
+    if let Some(size) = report.size {
+        let place = match destination {
+            Some(prefix) if context.hex => {
+                format!("under the prefix {}", hex::encode(&prefix.bytes))
+            }
+            Some(prefix) => format!(
+                "under the prefix {}",
+                kvorum_types::quoted_key(&prefix.bytes)
+            ),
+            None => "in the whole cluster".to_owned(),
+        };
+        let plural = if size.keys == 1 { "" } else { "s" };
+        text.push(format!(
+            "{} key{plural}, {} bytes, {place}",
+            size.keys, size.size_bytes
+        ));
+        if options.as_prefix.is_some() && size.leased_keys > 0 {
+            text.push(format!(
+                "keys that lose their lease, and so no longer expire: {}",
+                size.leased_keys
+            ));
+        }
+    }
+    if !report.offline_indexes.is_empty() {
+        text.push(format!(
+            "these indexes would refuse all queries during the restore, and then include its keys: {}",
+            report.offline_indexes.join(", ")
+        ));
+    }
+    if options.dry_run && !report.partly_checked_indexes.is_empty() {
+        text.push(format!(
+            "these unique indexes may still reject keys, because there are too many values to check: {}",
+            report.partly_checked_indexes.join(", ")
+        ));
+    }
     if !report.indexes.is_empty() {
         text.push(format!(
             "these indexes are being built: {}",
@@ -184,26 +230,36 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     } = report;
     if !collisions.kept_users.is_empty() {
         text.push(format!(
-            "these users were not restored, because the cluster already has them or has dropped them: {}",
+            "these users {were} restored, because the cluster already has them or has dropped them: {}",
             collisions.kept_users.join(", ")
         ));
     }
     for (old, new) in &collisions.renamed_roles {
         text.push(format!(
-            "the role {old} was restored as {new}, because it already existed with other grants"
+            "the role {old} {was} restored as {new}, because it already existed with other grants"
         ));
     }
     if *advanced_ms > 0 {
         let time = output::duration(*advanced_ms);
         text.push(format!(
-            "the cluster's time was behind the backups, and was moved ahead by {time}"
+            "the cluster's time was behind the backups, and {was} moved ahead by {time}"
         ));
     }
+    if options.dry_run {
+        text.push("the backup is intact, and nothing was written");
+    }
 
-    let object =
+    let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
             .and(fields!(collisions => kept_users, renamed_roles))
-            .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
+            .and(fields!(report => offline_indexes, partly_checked_indexes))
+            .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));
+    if let Some(size) = report.size {
+        object = object.and(fields!(size => keys, size_bytes, leased_keys));
+    }
+    if let Some(prefix) = destination {
+        object = object.with_key("destination", &prefix.bytes, context.hex);
+    }
     context.print(text, object)
 }
 

@@ -7,11 +7,31 @@ use super::files::NeededFile;
 use super::orphans::OrphanedKeys;
 use super::plan::TargetContents;
 use super::time::{self, TimeAdvance};
+use super::unique::UniqueCheck;
 use crate::progress::file_counter;
 use kvorum_backup_format::manifest::Section;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Error, Result};
+
+/// The checks that need the rows of all files.
+struct RowChecks {
+    orphans: Option<OrphanedKeys>,
+    unique: Vec<UniqueCheck>,
+}
+
+impl RowChecks {
+    fn is_empty(&self) -> bool {
+        self.orphans.is_none() && self.unique.is_empty()
+    }
+}
+
+/// Whether a verification stores its progress in the cluster, so that a later command can continue it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verification {
+    Resumable,
+    ReadOnly,
+}
 
 impl RunningRestore<'_> {
     /// Checks that the restored state is whole, and not empty. This reads only some of the files.
@@ -49,8 +69,12 @@ impl RunningRestore<'_> {
     }
 
     /// Backups of version 1 show only that some import was unfinished, or may have been.
-    pub(super) fn may_be_within_unknown_import(&self) -> bool {
+    fn may_be_within_unknown_import(&self) -> bool {
         self.system.has_unknown_unfinished || self.state.may_end_within_import
+    }
+
+    pub(super) fn may_lack_keys(&self) -> bool {
+        self.may_be_within_unknown_import() || !self.system.unfinished.is_empty()
     }
 
     fn check_not_within_unknown_import(&self) -> Result<()> {
@@ -65,21 +89,54 @@ impl RunningRestore<'_> {
         )))
     }
 
-    /// Verifies the files, and checks the leases and the cluster's time. Returns how far that time must move.
-    pub(super) async fn check_files(&mut self) -> Result<TimeAdvance> {
-        // If an earlier command has written rows, it has already made these decisions.
-        if self.plan.target != TargetContents::Interrupted {
-            let mut orphans = None;
-            if !self.allows_missing_leases {
-                orphans = self.orphan_counter().await?;
-            }
-            self.verify(orphans.as_mut()).await?;
-            if let Some(orphans) = &orphans {
-                self.check_no_orphans(orphans)?;
-            }
-            self.check_not_within_unknown_import()?;
+    /// Makes all checks of the files and of the cluster's time without writing, and adds the size to the report.
+    pub(super) async fn rehearse(&mut self) -> Result<()> {
+        self.state.files_verified = 0;
+        self.check_files(Verification::ReadOnly).await?;
+        self.report.size = Some(self.measure_keys().await?);
+        let advance = self.time_advance().await?;
+        self.report.advanced_ms = advance.ahead_ms;
+        advance.check_limit()
+    }
+
+    /// Verifies the files, and checks their rows against the leases and the unique indexes of the target.
+    pub(super) async fn check_files(&mut self, verification: Verification) -> Result<()> {
+        let client = self.writer.client;
+        let prefix = self.state.options.prefix.clone();
+        // If an earlier command has written rows, it has already accepted the loss of keys.
+        let is_new = self.plan.target != TargetContents::Interrupted;
+        let mut checks = RowChecks {
+            orphans: None,
+            unique: Vec::new(),
+        };
+        if is_new && !self.allows_missing_leases {
+            checks.orphans = self.orphan_counter().await?;
+        }
+        if let Some(prefix) = &prefix {
+            checks.unique = UniqueCheck::for_prefix(client, prefix).await?;
         }
 
+        self.verify(&mut checks, verification).await?;
+        if let Some(orphans) = &checks.orphans {
+            self.check_no_orphans(orphans)?;
+        }
+        if let Some(prefix) = &prefix {
+            for unique in &checks.unique {
+                unique.check_other_keys(client, prefix).await?;
+            }
+        }
+        let partial = checks.unique.iter().filter(|unique| unique.is_partial);
+        self.report.partly_checked_indexes = partial
+            .map(|unique| unique.index_name().to_owned())
+            .collect();
+        if is_new {
+            self.check_not_within_unknown_import()?;
+        }
+        Ok(())
+    }
+
+    /// Returns how far the cluster's time must move. Fails if that is too far for a cluster with other keys.
+    pub(super) async fn time_advance(&mut self) -> Result<TimeAdvance> {
         // The verification may have taken long, and clients may have written other keys in the meantime.
         let client = self.writer.client;
         if self.state.is_target_untouched {
@@ -89,33 +146,33 @@ impl RunningRestore<'_> {
         time::needed_advance(client, self.entries, self.plan.at, &self.state).await
     }
 
-    /// Verifies the files that no earlier command has verified. With `orphans`, also counts the orphaned keys of all files.
-    async fn verify(&mut self, mut orphans: Option<&mut OrphanedKeys>) -> Result<()> {
+    /// Verifies the files that no earlier command has verified. Passes the rows of all files to `checks`.
+    async fn verify(&mut self, checks: &mut RowChecks, verification: Verification) -> Result<()> {
         let (location, files) = (self.location, self.files);
         let all_files = files.iter().map(|needed| needed.file).collect();
         let files_verified = self.state.files_verified;
         let mut report_file = file_counter(self.progress, "verifying", all_files, files_verified);
 
         let (verified, unverified) = files.split_at(files_verified.min(files.len()));
-        if orphans.is_some() {
-            // The progress record doesn't contain the orphaned keys, so these files must be read again.
+        if !checks.is_empty() {
+            // The progress record doesn't contain the state of the checks, so these files must be read again.
             for step in verified.chunks(self.parallelism) {
-                self.inspect(step, orphans.as_deref_mut()).await?;
+                self.inspect(step, checks).await?;
             }
         }
         for step in unverified.chunks(self.parallelism) {
-            if orphans.is_some() || self.system.is_inferred {
-                self.inspect(step, orphans.as_deref_mut()).await?;
+            if !checks.is_empty() || self.system.is_inferred {
+                self.inspect(step, checks).await?;
             } else {
-                let checks = step.iter().map(|needed| async {
+                let reads = step.iter().map(|needed| async {
                     let id = needed.backup.id();
                     location.check_file(&id, needed.file).await?
                 });
-                try_join_all(checks).await?;
+                try_join_all(reads).await?;
             }
 
             self.state.files_verified += step.len();
-            if self.plan.target != TargetContents::Occupied {
+            if verification == Verification::Resumable {
                 self.writer.store(&self.state).await?;
             }
             for needed in step {
@@ -125,12 +182,8 @@ impl RunningRestore<'_> {
         Ok(())
     }
 
-    /// Reads some files, which also verifies them, and looks for orphaned keys and for the traces of an import.
-    async fn inspect(
-        &mut self,
-        step: &[NeededFile<'_>],
-        mut orphans: Option<&mut OrphanedKeys>,
-    ) -> Result<()> {
+    /// Reads some files, which also verifies them, passes their rows to `checks`, and looks for the traces of an import.
+    async fn inspect(&mut self, step: &[NeededFile<'_>], checks: &mut RowChecks) -> Result<()> {
         // In version 1, an import that begins and ends between two backups leaves no other trace.
         let is_imported = |row: &BackupRow| row.value.is_some() && row.original_ts != row.commit_ts;
         let contents = self.read_step(step).await?;
@@ -141,36 +194,60 @@ impl RunningRestore<'_> {
             if self.system.is_inferred && self.plan.at < needed.backup.ts {
                 self.state.may_end_within_import |= rows.iter().any(is_imported);
             }
-            if let Some(orphans) = orphans.as_deref_mut() {
+            if let Some(orphans) = &mut checks.orphans {
                 orphans.track(&rows);
+            }
+            for unique in &mut checks.unique {
+                unique.track(&rows)?;
             }
         }
         Ok(())
     }
 
-    /// Returns the error for a target with the data of clients. It advises their deletion only if a restore would then
+    /// Returns the error for a target with the data of clients. It mentions their deletion only if a restore would then
     /// succeed.
     pub(super) async fn refuse_occupied_target(&mut self) -> Error {
-        if self.state.options.prefix.is_none() {
+        let Some(prefix) = self.state.options.prefix.clone() else {
             return occupied_cluster();
+        };
+        if self.renaming.is_some() {
+            return Error::invalid(format!(
+                "the cluster already has keys with the new prefix {}. Nothing was written: choose an unused prefix for \
+                 --as-prefix",
+                printable(&prefix.bytes)
+            ));
         }
         self.plan.target = TargetContents::Occupied;
-        self.state.files_verified = 0;
-        if let Err(error) = self.check_files().await {
+        if let Err(error) = self.rehearse().await {
             return error;
         }
-        Error::invalid(format!(
-            "the cluster already has keys with this prefix. Nothing was written. The backup is intact, and can replace \
-             them with the keys at {0}, but it lacks their later changes. So save the cluster with `kvorum backup \
-             create`, delete the keys with `kvorum delete --prefix`, and repeat this command with --at {0}",
-            self.plan.at
-        ))
+
+        let at = self.plan.at;
+        let beside = if prefix.bytes.is_empty() {
+            "restore it into a new cluster, or restore a longer prefix beside the live keys with --as-prefix"
+        } else {
+            "add --as-prefix with an unused prefix to restore its keys beside the live ones"
+        };
+        let mut message = format!(
+            "the cluster already has keys with this prefix. Nothing was written. The backup is intact: {beside}"
+        );
+        let is_certain = self.report.partly_checked_indexes.is_empty()
+            && !self.may_lack_keys()
+            && !self.allows_missing_leases;
+        if is_certain {
+            message += &format!(
+                ". It can also replace the live keys with those at {at}, but it lacks their later changes. To do so, save \
+                 the cluster with `kvorum backup create`, delete the keys with `kvorum delete --prefix`, and repeat this \
+                 command with --at {at}"
+            );
+        }
+        Error::invalid(message)
     }
 }
 
 pub(super) fn occupied_cluster() -> Error {
     Error::invalid(
         "the cluster already has keys, indexes or sagas. Nothing was written: restore into a new cluster, or restore \
-         only some keys with --prefix",
+         some keys beside the live ones with --prefix and --as-prefix",
     )
 }

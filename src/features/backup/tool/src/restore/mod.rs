@@ -1,14 +1,17 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
 //! 1. Choose the backups (`plan`), determine the system records at the restored timestamp (`system_state`), and check
-//!    that there is something to restore (`presence`).
+//!    that there is something to restore (`size`).
 //! 2. Store a progress record in the cluster, take the target offline, and check that it is empty.
-//! 3. Verify all files that are needed (`checks`, `files`), and check that no key would lose its lease (`orphans`). Move
-//!    the cluster's time past the backups (`time`).
+//! 3. Verify all files that are needed (`checks`, `files`), and check that no key would lose its lease (`orphans`), or be
+//!    rejected by an index (`unique`). Move the cluster's time past the backups (`time`).
 //! 4. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
 //!    changes. Between steps, update the progress record.
 //! 5. Discard the cluster's history, and write the leases and the definitions (`system`).
 //! 6. Add the users, bring the target online, and delete the progress record. Sagas and the timers of leases start now.
+//!
+//! A dry run makes the checks of steps 1 to 3 without writing. So does a restore under another prefix (`rename`) before
+//! step 2, because the indexes that go offline with its target may also cover the live keys.
 //!
 //! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
 //! cluster's *history* is the old versions of its keys, and its changelog. It is discarded, so that the clients of the
@@ -17,27 +20,38 @@
 
 mod checks;
 mod files;
+mod options;
 mod orphans;
 mod plan;
-mod presence;
+mod rename;
+mod size;
 mod system;
 mod system_state;
 mod time;
+mod unique;
+
+pub use options::RestoreOptions;
+pub use size::RestoredSize;
+
+use std::collections::BTreeSet;
 
 use futures::future::{try_join, try_join_all};
 
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
-use crate::restore_record::{IMPORT, RestoreOptions, RestoreProgress, RestoreWriter};
-use crate::target::last_of_each_key;
+use crate::restore_record::{IMPORT, RecordedOptions, RestoreProgress, RestoreWriter};
+use crate::target::{covering_indexes, last_of_each_key};
+use checks::Verification;
 use files::NeededFile;
 use kvorum_access::NameCollisions;
 use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 use plan::{RestorePlan, TargetContents};
+use rename::Renaming;
 use system_state::SystemState;
 
 /// How many times at most the progress is stored while the files of a snapshot are written.
@@ -47,7 +61,7 @@ use system_state::SystemState;
 /// contains it overlaps all earlier ones, and must be rewritten.
 const MAX_SNAPSHOT_CHECKPOINTS: usize = 64;
 
-/// The result of a restore.
+/// The result of a restore. A dry run reports what a restore would do, except for `writes`, `indexes` and `index_warnings`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RestoreReport {
     /// The timestamp whose state was restored.
@@ -56,6 +70,13 @@ pub struct RestoreReport {
     pub backups: Vec<String>,
     /// The number of user keys that were written. A key can count several times if it was changed.
     pub writes: u64,
+    /// The size of the restored state. Only dry runs and new restores under another prefix determine it.
+    pub size: Option<RestoredSize>,
+    /// The names of the indexes that cover the written prefix, and so refuse queries during the restore. Only dry runs
+    /// determine them.
+    pub offline_indexes: Vec<String>,
+    /// The names of the unique indexes for which the backup has too many values to check all of them in advance.
+    pub partly_checked_indexes: Vec<String>,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
     /// Whether [`RestoreOptions::allow_unfinished`] was needed.
@@ -79,8 +100,8 @@ pub struct RestoreReport {
 ///
 /// # Errors
 ///
-/// - `Invalid` if no backup covers the timestamp, if there is nothing to restore, if the target is not empty, or if
-///   keys would be missing (see [`RestoreOptions`]). Nothing was written.
+/// - `Invalid` if no backup covers the timestamp, if there is nothing to restore, if the target is not empty, if keys
+///   would be missing (see [`RestoreOptions`]) or too long, or if a unique index would reject them. Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
 /// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
@@ -88,21 +109,21 @@ pub struct RestoreReport {
 pub async fn restore(
     client: &Client,
     location: &BackupLocation,
-    mut options: RestoreOptions,
+    options: RestoreOptions,
     parallelism: usize,
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
-    // The progress record doesn't store these options. Reset them, so that the others can be compared with it.
-    let allows_missing_leases = std::mem::take(&mut options.allow_missing_leases);
-    let allows_unfinished = std::mem::take(&mut options.allow_unfinished);
-    let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
-    if let Some(report) = end_earlier_command(&mut writer, &options).await? {
+    let recorded = options.recorded()?;
+    let mut writer = RestoreWriter::open(client, recorded.prefix.as_ref()).await?;
+    if options.dry_run {
+        check_not_complete(&writer)?;
+    } else if let Some(report) = end_earlier_command(&mut writer, &recorded).await? {
         return Ok(report);
     }
 
     let entries = catalogue::list(location).await?;
-    let plan = RestorePlan::choose(&writer, &entries, options, parallelism).await?;
-    let prefix = plan.state.options.prefix.as_ref();
+    let plan = RestorePlan::choose(&writer, &entries, recorded, parallelism).await?;
+    let prefix = plan.state.options.source_prefix();
     if plan.target == TargetContents::Occupied && prefix.is_none() {
         return Err(checks::occupied_cluster());
     }
@@ -114,6 +135,7 @@ pub async fn restore(
         entries: &entries,
         files: &files,
         keys: system.complete_keys(prefix),
+        renaming: Renaming::new(&plan.state.options, &system),
         system,
         state: plan.state.clone(),
         report: RestoreReport {
@@ -124,20 +146,38 @@ pub async fn restore(
             ..RestoreReport::default()
         },
         plan,
-        allows_missing_leases,
-        allows_unfinished,
+        allows_missing_leases: options.allow_missing_leases,
+        allows_unfinished: options.allow_unfinished,
         parallelism: parallelism.max(1),
         progress,
     };
+    running.check_online_target().await?;
+    if options.dry_run {
+        return running.dry_run().await;
+    }
     running.prepare().await?;
     running.write_all().await
+}
+
+/// Fails if an earlier command has written all rows, but not ended its restore. A dry run can't end it.
+fn check_not_complete(writer: &RestoreWriter<'_>) -> Result<()> {
+    if writer
+        .progress()?
+        .is_some_and(|earlier| earlier.is_complete)
+    {
+        return Err(Error::invalid(
+            "an interrupted restore or import has already written all its data here. Nothing was written: repeat it \
+             without --dry-run to bring the data online",
+        ));
+    }
+    Ok(())
 }
 
 /// Brings the target online if an earlier command has left it offline, although it has nothing more to write. Returns a
 /// report if that command has completed the restore with these options.
 async fn end_earlier_command(
     writer: &mut RestoreWriter<'_>,
-    options: &RestoreOptions,
+    options: &RecordedOptions,
 ) -> Result<Option<RestoreReport>> {
     let Some(earlier) = writer.progress()? else {
         return Ok(None);
@@ -168,8 +208,9 @@ struct RunningRestore<'a> {
     plan: RestorePlan<'a>,
     files: &'a [NeededFile<'a>],
     system: SystemState,
-    /// The ranges of the user keys to restore.
+    /// The ranges of the backup's user keys to restore.
     keys: Vec<KeyRange>,
+    renaming: Option<Renaming>,
     state: RestoreProgress,
     report: RestoreReport,
     allows_missing_leases: bool,
@@ -179,13 +220,38 @@ struct RunningRestore<'a> {
 }
 
 impl RunningRestore<'_> {
-    /// Does everything that precedes the first row.
-    async fn prepare(&mut self) -> Result<()> {
+    /// Checks that there is something to restore, and room for it.
+    async fn check_online_target(&mut self) -> Result<()> {
         if self.plan.target != TargetContents::Interrupted {
             self.check_contents().await?;
         }
         if self.plan.target == TargetContents::Occupied {
             return Err(self.refuse_occupied_target().await);
+        }
+        Ok(())
+    }
+
+    async fn dry_run(mut self) -> Result<RestoreReport> {
+        self.rehearse().await?;
+        self.report.may_lack_keys = self.may_lack_keys();
+        let client = self.writer.client;
+        if let Some(prefix) = &self.state.options.prefix {
+            let indexes = covering_indexes(client, prefix).await?;
+            let names = BTreeSet::from_iter(indexes.iter().map(|index| index.name().to_owned()));
+            self.report.offline_indexes = names.into_iter().collect();
+        } else {
+            self.report.has_inferred_definitions = self.system.is_inferred;
+            if let Some(users) = self.system.records.get(keyspace::ACCESS_RULES) {
+                self.report.collisions = system::collisions(client, users).await?;
+            }
+        }
+        Ok(self.report)
+    }
+
+    /// Takes the target offline, and makes the remaining checks that precede the first row.
+    async fn prepare(&mut self) -> Result<()> {
+        if self.renaming.is_some() && self.plan.target == TargetContents::Empty {
+            self.rehearse().await?;
         }
 
         // Each write of rows is conditional on the record's value, so the writes of earlier commands fail from now on.
@@ -219,7 +285,11 @@ impl RunningRestore<'_> {
         {
             return Ok(TargetContents::Occupied);
         }
-        let advance = self.check_files().await?;
+        // An interrupted restore and one under another prefix have already checked the files.
+        if self.plan.target == TargetContents::Empty && self.renaming.is_none() {
+            self.check_files(Verification::Resumable).await?;
+        }
+        let advance = self.time_advance().await?;
         let connection = self.writer.client.connection();
         connection.advance_time_past(advance.past).await?;
         self.report.advanced_ms = advance.ahead_ms;
@@ -239,8 +309,7 @@ impl RunningRestore<'_> {
 
         self.writer.discard_history(&self.state).await?;
         self.write_data(remaining, &mut report_file).await?;
-        self.report.may_lack_keys =
-            self.may_be_within_unknown_import() || !self.system.unfinished.is_empty();
+        self.report.may_lack_keys = self.may_lack_keys();
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
         // records, because these create the indexes, which read the changelog.
@@ -273,13 +342,20 @@ impl RunningRestore<'_> {
 
         while !step.is_empty() {
             let next_step = steps.next().unwrap_or_default();
-            let writes = try_join_all(contents.iter().map(|rows| self.writer.write(rows)));
+            let has_changes = step[0].file.section == Section::Changes;
+            let writer = &self.writer;
+            let writes = try_join_all(contents.iter().map(|rows| async move {
+                if has_changes {
+                    writer.write_changes(rows).await
+                } else {
+                    writer.write(rows).await
+                }
+            }));
             let (_, next_contents) = try_join(writes, self.read_step(next_step)).await?;
             for (needed, rows) in step.iter().zip(contents) {
                 self.count_written(*needed, &rows);
             }
 
-            let has_changes = step[0].file.section == Section::Changes;
             let unsaved_files = self.state.files_done - saved_files;
             if has_changes || unsaved_files * MAX_SNAPSHOT_CHECKPOINTS >= files.len() {
                 self.writer.store(&self.state).await?;
@@ -309,7 +385,11 @@ impl RunningRestore<'_> {
     }
 
     async fn rows_to_write(&self, needed: NeededFile<'_>) -> Result<Vec<BackupRow>> {
-        Ok(self.select_rows(needed.file.section, self.read_file(needed).await?))
+        let mut rows = self.select_rows(needed.file.section, self.read_file(needed).await?);
+        if self.renaming.is_some() {
+            Renaming::make_writable(&mut rows);
+        }
+        Ok(rows)
     }
 
     async fn read_file(&self, needed: NeededFile<'_>) -> Result<Vec<BackupRow>> {
@@ -317,7 +397,7 @@ impl RunningRestore<'_> {
         self.location.read_rows(&id, needed.file).await?
     }
 
-    /// Returns the rows of a file that belong to the restored keys and timestamp, sorted by key.
+    /// Returns the rows of a file that belong to the restored keys and timestamp, sorted by key, and with their new prefix.
     fn select_rows(&self, section: Section, mut rows: Vec<BackupRow>) -> Vec<BackupRow> {
         if section != Section::Sagas {
             let is_restored = |key: &[u8]| self.keys.iter().any(|range| range.contains(key));
@@ -325,6 +405,11 @@ impl RunningRestore<'_> {
         }
         if section == Section::Changes {
             rows = last_of_each_key(rows).into_values().collect();
+        }
+        if let Some(renaming) = &self.renaming {
+            for row in &mut rows {
+                renaming.rename(row);
+            }
         }
         rows
     }

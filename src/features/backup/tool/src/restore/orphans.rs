@@ -2,7 +2,7 @@
 //!
 //! | Restore | A key is orphaned if its lease is |
 //! | --- | --- |
-//! | everything | (never) |
+//! | everything, or under another prefix | (never) |
 //! | a prefix | in the backup, but not in the target |
 //! | everything, between two backups of version 1 | neither in these backups nor in the target |
 //! | a prefix, between two backups of version 1 | not in the target |
@@ -97,7 +97,8 @@ impl RunningRestore<'_> {
     /// Returns an empty count, or `None` if no key can be orphaned.
     pub(super) async fn orphan_counter(&self) -> Result<Option<OrphanedKeys>> {
         let has_prefix = self.state.options.prefix.is_some();
-        if !has_prefix && !self.system.is_inferred {
+        let is_renamed = self.state.options.renamed_from.is_some();
+        if is_renamed || (!has_prefix && !self.system.is_inferred) {
             return Ok(None);
         }
 
@@ -135,7 +136,7 @@ impl RunningRestore<'_> {
         let (cause, remedy) = if self.state.options.prefix.is_some() {
             (
                 "it doesn't have their leases, and --prefix restores no leases",
-                "restore into a new cluster without --prefix".to_owned(),
+                "restore into a new cluster without --prefix, copy the keys without their leases with --as-prefix".to_owned(),
             )
         } else {
             (

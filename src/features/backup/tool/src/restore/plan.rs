@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalogue::{self, BackupEntry};
 use crate::restore_record::{
-    RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
+    RecordedOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
 use crate::source::BackupSource;
 use crate::target::{has_keys_outside, has_rows, target_ranges};
@@ -60,7 +60,7 @@ impl<'a> RestorePlan<'a> {
     pub async fn choose(
         writer: &RestoreWriter<'_>,
         entries: &'a [BackupEntry],
-        options: RestoreOptions,
+        options: RecordedOptions,
         parallelism: usize,
     ) -> Result<Self> {
         let target = check_target(writer, &options).await?;
@@ -75,7 +75,7 @@ impl<'a> RestorePlan<'a> {
     async fn for_new_restore(
         writer: &RestoreWriter<'_>,
         entries: &'a [BackupEntry],
-        mut options: RestoreOptions,
+        mut options: RecordedOptions,
         parallelism: usize,
         target: TargetContents,
     ) -> Result<Self> {
@@ -172,7 +172,7 @@ async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
 async fn first_progress(
     writer: &RestoreWriter<'_>,
     last: &Manifest,
-    options: RestoreOptions,
+    options: RecordedOptions,
     parallelism: usize,
 ) -> Result<RestoreProgress> {
     let client = writer.client;
@@ -204,7 +204,7 @@ async fn first_progress(
 
 /// Returns how many key ranges are worth writing at the same time. Ranges whose rows arrive in the same shard and on
 /// the same nodes would only cause more compactions.
-async fn useful_ranges(client: &Client, options: &RestoreOptions) -> Result<usize> {
+async fn useful_ranges(client: &Client, options: &RecordedOptions) -> Result<usize> {
     let nodes = client.connection().map().await?.nodes.len();
     let keys = match &options.prefix {
         Some(prefix) => prefix.range(),
@@ -226,7 +226,7 @@ pub(super) async fn discards_history(client: &Client, state: &RestoreProgress) -
 /// Finds out what the target contains. Fails if that is the data of another restore.
 pub(super) async fn check_target(
     writer: &RestoreWriter<'_>,
-    options: &RestoreOptions,
+    options: &RecordedOptions,
 ) -> Result<TargetContents> {
     let client = writer.client;
     check_no_overlap(client, options).await?;
@@ -252,9 +252,12 @@ pub(super) async fn check_target(
 }
 
 /// Checks that a command with these options continues the restore with the progress `stored`.
-pub(super) fn check_same_options(stored: &RestoreProgress, options: &RestoreOptions) -> Result<()> {
+pub(super) fn check_same_options(
+    stored: &RestoreProgress,
+    options: &RecordedOptions,
+) -> Result<()> {
     // Without --at, a command continues at the timestamp of the first one.
-    let continued = RestoreOptions {
+    let continued = RecordedOptions {
         at: options.at.or(stored.options.at),
         ..options.clone()
     };
@@ -266,7 +269,7 @@ pub(super) fn check_same_options(stored: &RestoreProgress, options: &RestoreOpti
 
 /// Returns whether the cluster has anything that a restore with these options would write, other than users, and
 /// leases without keys.
-async fn has_restorable_data(client: &Client, options: &RestoreOptions) -> Result<bool> {
+async fn has_restorable_data(client: &Client, options: &RecordedOptions) -> Result<bool> {
     let mut ranges = target_ranges(options.prefix.as_ref());
     ranges.retain(|range| *range != keyspace::lease_records());
     if has_rows(client, ranges).await? {

@@ -39,7 +39,7 @@ impl SystemState {
     /// state is unknown.
     pub async fn read(location: &BackupLocation, plan: &RestorePlan<'_>) -> Result<Self> {
         let RestorePlan { last, at, .. } = *plan;
-        let prefix = plan.state.options.prefix.as_ref();
+        let prefix = plan.state.options.source_prefix();
         let before = plan.backup_before();
         let mut records = read_records(location, before.unwrap_or(last)).await?;
         let is_inferred = before.is_some() && !last.has_system_history();

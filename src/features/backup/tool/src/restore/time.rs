@@ -6,14 +6,31 @@ use crate::target::MAX_ADVANCE_IN_USE_MS;
 use kvorum_client::Client;
 use kvorum_types::{Error, Result, Timestamp};
 
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// The limit that the cluster's timestamp oracle enforces.
+const MAX_ADVANCE_DAYS: u64 = 1000;
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
-const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
+const MAX_LATER_BACKUP_AHEAD_MS: u64 = DAY_MS;
 
 /// The timestamp that the cluster's time must pass.
 pub(super) struct TimeAdvance {
     pub past: Timestamp,
     /// How far that is ahead of the cluster's time.
     pub ahead_ms: u64,
+}
+
+impl TimeAdvance {
+    /// Fails if the cluster would refuse to move its time this far.
+    pub fn check_limit(&self) -> Result<()> {
+        let days = self.ahead_ms / DAY_MS;
+        if days <= MAX_ADVANCE_DAYS {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "the backup is {days} days ahead of the cluster's time, but the limit is {MAX_ADVANCE_DAYS} days. Nothing \
+             was written: correct the clocks of the nodes"
+        )))
+    }
 }
 
 /// Returns how far the cluster's time must move for the restored state at `at`. Fails if that is too far.

@@ -1,0 +1,70 @@
+//! `kvorum backup restore`.
+
+use crate::backup::location::{LocationArgs, ParallelArgs};
+use crate::backup::{show, timestamp};
+use crate::context::CliContext;
+use crate::exit::CliError;
+use crate::input;
+use kvorum_backup_tool::RestoreOptions;
+use kvorum_types::Timestamp;
+
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(flatten)]
+    location: LocationArgs,
+    /// Restore the state at this timestamp, or at a time in UTC, such as 2026-12-24T18:00:00Z. [default: the
+    /// newest backup]
+    #[arg(long, value_name = "TIME", value_parser = timestamp)]
+    at: Option<Timestamp>,
+    /// Restore only the keys with this prefix. Without --as-prefix, the cluster must have no such keys.
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<String>,
+    /// Restore the keys under this unused prefix instead, and without their leases. The live keys with --prefix stay
+    /// online and unchanged.
+    #[arg(long, value_name = "PREFIX", requires = "prefix")]
+    as_prefix: Option<String>,
+    /// Check the backup and the cluster, and show what would be restored, but write nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Don't restore sagas, workflows, schedules and namespaces. Needed for a time between two backups that contain any.
+    #[arg(long)]
+    without_sagas: bool,
+    /// Continue even if the cluster will delete some of the restored keys, because their leases are not restored.
+    /// This can happen with --prefix, or with --at in backups of version 1.
+    #[arg(long)]
+    allow_missing_leases: bool,
+    /// Continue even if an import or the restore of a prefix was unfinished at the restored time, and leave out
+    /// its keys.
+    #[arg(long)]
+    allow_unfinished: bool,
+    #[command(flatten)]
+    ranges: ParallelArgs,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<(), CliError> {
+    let parse = |prefix: Option<String>| {
+        prefix
+            .map(|prefix| input::prefix(prefix.as_ref(), context.hex))
+            .transpose()
+    };
+    let options = RestoreOptions {
+        at: args.at,
+        prefix: parse(args.prefix)?,
+        as_prefix: parse(args.as_prefix)?,
+        without_sagas: args.without_sagas,
+        allow_missing_leases: args.allow_missing_leases,
+        allow_unfinished: args.allow_unfinished,
+        dry_run: args.dry_run,
+    };
+    let location = args.location.open(false)?;
+    let client = context.client().await?;
+    let report = kvorum_backup_tool::restore(
+        &client,
+        &location,
+        options.clone(),
+        args.ranges.parallel,
+        &show::progress_bars(),
+    )
+    .await?;
+    show::restored(context, &options, &report)
+}
