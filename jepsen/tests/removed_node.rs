@@ -31,6 +31,7 @@ async fn a_restarted_node_that_the_cluster_has_removed_joins_as_a_new_node() -> 
     let hosts = RealHosts::start(ClusterSettings {
         server: build_dir().join("kvorum"),
         environment: Vec::new(),
+        api: None,
         nodes: NODES,
         directory: directory.path().to_owned(),
         namespaces: false,

@@ -1,9 +1,10 @@
 //! The interface between a test and the machines on which its nodes run.
 
+use std::time::Instant;
+
 use futures::future::BoxFuture;
 
 use super::network::Partition;
-use super::node::Crash;
 use super::tools::Result;
 
 pub type AnyHosts = dyn ClusterHosts;
@@ -29,6 +30,27 @@ pub enum DiskFault {
 pub struct RowDamage {
     pub description: String,
     pub undo: Box<dyn FnOnce() -> Result<()> + Send>,
+}
+
+/// An unexpected exit of a node.
+#[derive(Clone, Debug)]
+pub struct Crash {
+    /// The index of the node, starting at 0.
+    pub node: usize,
+    pub at: Instant,
+    pub status: String,
+    /// Whether the node shut itself down because its disk was full.
+    pub disk_full: bool,
+    /// The last lines of the node's log.
+    pub last_output: Vec<String>,
+}
+
+impl Crash {
+    /// Returns the end of the node's log, to be appended to a message.
+    pub fn log_excerpt(&self) -> String {
+        let lines = self.last_output.iter();
+        lines.flat_map(|line| ["\n  ", line]).collect()
+    }
 }
 
 /// The processes, networks, disks and clocks of a cluster, which are either real or simulated.

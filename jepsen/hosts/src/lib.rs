@@ -39,11 +39,10 @@ pub use capabilities::{Availability, Capabilities};
 pub use cleanup::clean_up_dead_runs;
 pub use compare::ReplicaComparison;
 pub use disk::DiskKind;
-pub use interface::{AnyHosts, BackupCommand, ClusterHosts, DiskFault, RowDamage};
+pub use interface::{AnyHosts, BackupCommand, ClusterHosts, Crash, DiskFault, RowDamage};
 pub use network::Partition;
-pub use node::Crash;
 pub use placement::ReplicaMove;
-pub use real::{ClusterSettings, RealHosts};
+pub use real::{ClusterSettings, CompatibleApi, RealHosts};
 pub use status::shard_contains;
 pub use tools::{HarnessError, Result};
 pub use tools::{IoContext, run as run_program};
@@ -157,6 +156,22 @@ impl TestCluster {
     pub async fn supervise(&self) -> Result<!> {
         loop {
             self.restart_crashed()?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a node exits unexpectedly, and returns an error with the end of its log.
+    pub async fn fail_on_exit(&self) -> Result<!> {
+        loop {
+            self.restart_crashed()?;
+            if let Some(crash) = self.crashes().first() {
+                return Err(HarnessError::Other(format!(
+                    "node {} exited unexpectedly ({}){}",
+                    crash.node + 1,
+                    crash.status,
+                    crash.log_excerpt()
+                )));
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::clock::FakeClock;
 use super::disk::Disk;
+use super::interface::Crash;
 use super::process::{CommandLine, HostProcess};
 use super::tools::{HarnessError, Result};
 
@@ -26,16 +27,6 @@ const PANICKED: i32 = 101;
 
 const KILLED: i32 = rustix::process::Signal::KILL.as_raw();
 const TERMINATED: i32 = rustix::process::Signal::TERM.as_raw();
-
-#[derive(Clone, Debug)]
-pub struct Crash {
-    /// The index of the node, starting at 0.
-    pub node: usize,
-    pub at: Instant,
-    pub status: String,
-    /// Whether the node shut itself down because its disk was full.
-    pub disk_full: bool,
-}
 
 pub(super) struct NodeHarness {
     // Must be the first field: it is dropped first, so that the process ends before its disk is unmounted.
@@ -170,6 +161,7 @@ impl NodeHarness {
             at: now,
             status: status.to_string(),
             disk_full,
+            last_output: self.line.lock().last_output(),
         });
     }
 

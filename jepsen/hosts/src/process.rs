@@ -16,6 +16,11 @@ use super::tools::{HarnessError, IoContext, Result};
 /// override this value.
 const HIBERNATE_AFTER: &str = "300ms";
 
+/// The beginning of the harness's own lines in a node's log.
+const NOTE_PREFIX: &str = "==== ";
+/// The number of log lines that explain an exit.
+const LAST_LINES: usize = 8;
+
 /// How to start a node.
 #[derive(Clone, Debug)]
 pub struct CommandLine {
@@ -54,10 +59,24 @@ impl CommandLine {
 
     /// Appends a note to the node's log, such as the start of a fault.
     pub fn note(&self, words: &str) {
-        let line = format!("==== {words}\n");
+        let line = format!("{NOTE_PREFIX}{words}\n");
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         // Errors are ignored, because the log is only informational.
         let _ = log.and_then(|mut log| std::io::Write::write_all(&mut log, line.as_bytes()));
+    }
+
+    /// Returns the last lines that the node has written, with control characters escaped.
+    pub fn last_output(&self) -> Vec<String> {
+        let bytes = match fs::read(&self.log) {
+            Ok(bytes) => bytes,
+            Err(error) => return vec![format!("cannot read {}: {error}", self.log.display())],
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let is_output = |line: &&str| !line.is_empty() && !line.starts_with(NOTE_PREFIX);
+        let newest_first = text.lines().rev().filter(is_output).take(LAST_LINES);
+        let mut lines: Vec<String> = newest_first.map(escape_controls).collect();
+        lines.reverse();
+        lines
     }
 }
 
@@ -146,6 +165,18 @@ impl Drop for HostProcess {
         // Errors are ignored, because `drop` can't return them.
         let _ = self.end();
     }
+}
+
+fn escape_controls(line: &str) -> String {
+    let mut escaped = String::new();
+    for letter in line.chars() {
+        if letter.is_control() {
+            escaped.extend(letter.escape_default());
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
 }
 
 /// Returns whether all threads of the process have stopped. A thread that is waiting for a disk operation

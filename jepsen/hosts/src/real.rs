@@ -16,12 +16,19 @@ use tokio::sync::oneshot;
 use super::clock::FakeClock;
 use super::data_files::{TableBit, copy_directory, largest_table};
 use super::disk::{Disk, DiskKind};
-use super::interface::{BackupCommand, ClusterHosts, RowDamage};
+use super::interface::{BackupCommand, ClusterHosts, Crash, RowDamage};
 use super::manifest::CleanupManifest;
 use super::network::{NodeNetwork, Partition};
-use super::node::{Crash, NodeHarness};
+use super::node::NodeHarness;
 use super::process::{self, CommandLine};
 use super::tools::{HarnessError, IoContext, Result, run};
+
+/// The API of another system. A server can be built without it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CompatibleApi {
+    Etcd,
+    Temporal,
+}
 
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
@@ -29,6 +36,8 @@ pub struct ClusterSettings {
     pub server: PathBuf,
     /// Additional environment variables of the nodes.
     pub environment: Vec<(String, String)>,
+    /// The API that the nodes serve in addition to kvorum's own.
+    pub api: Option<CompatibleApi>,
     pub nodes: usize,
     /// The directory for logs (`nodes/`) and data (`data/`).
     pub directory: PathBuf,
@@ -72,6 +81,7 @@ impl RealHosts {
         let addresses: Vec<String> = (0..settings.nodes)
             .map(|node| network.address(node))
             .collect();
+        let serves = |api| settings.api == Some(api);
         let mut nodes = Vec::new();
         for (at, address) in addresses.iter().enumerate() {
             let disk = Disk::make(settings.disk, &data, at + 1, &manifest)?;
@@ -85,8 +95,8 @@ impl RealHosts {
                 listen: address.clone(),
                 advertise: Some(address.clone()),
                 http: None,
-                etcd: Some(network.etcd_address(at)),
-                temporal: Some(network.temporal_address(at)),
+                etcd: serves(CompatibleApi::Etcd).then(|| network.etcd_address(at)),
+                temporal: serves(CompatibleApi::Temporal).then(|| network.temporal_address(at)),
                 join: addresses.clone(),
             };
             let mut command = network.command_prefix(at);
@@ -99,7 +109,9 @@ impl RealHosts {
             );
             command.push("--insecure".into());
             let mut environment = settings.environment.clone();
-            environment.push(("KVORUM_ETCD_PROGRESS_INTERVAL".into(), "1s".into()));
+            if serves(CompatibleApi::Etcd) {
+                environment.push(("KVORUM_ETCD_PROGRESS_INTERVAL".into(), "1s".into()));
+            }
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
             let line = CommandLine {

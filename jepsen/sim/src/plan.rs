@@ -176,10 +176,10 @@ impl SeedPlan {
     }
 
     fn random(request: &SeedRequest, rng: &mut SmallRng) -> Self {
-        let workload = request
-            .overrides
-            .workload
-            .unwrap_or(pick(rng, &workloads()));
+        let newer = added_after(request.seed);
+        let mut kinds = workloads();
+        kinds.retain(|kind| !newer.contains(&kind.name()));
+        let workload = request.overrides.workload.unwrap_or(pick(rng, &kinds));
         let mut levels = WorkloadReadLevel::ALL.to_vec();
         levels.retain(|level| level.is_linearizable() || workload.reads_outside_txns());
         let delay = (
@@ -305,6 +305,7 @@ impl SeedPlan {
             "LeaderTrustsClock" => (case.nemeses, 9, 50, 1),
             "RetryAppliedTwice" => ("lost-replies", 9, 20, 1),
             "LockingReadTrusted" => ("kill-all", 12, 50, 4),
+            "CounterBoundIgnored" => ("none", 2, 50, 2),
             "SagaTxnWithoutLease" => ("late-requests,slow-network", 9, 25, 1),
             "ReadLocksIgnored" => ("none", 5, 50, 4),
             "ChangesPastLocks" => ("none", 2, 50, 4),
@@ -364,7 +365,7 @@ fn parse_faults(names: &str) -> Result<Vec<Nemesis>, String> {
         .collect())
 }
 
-/// The seeds of past defects, and the faults that were added after them.
+/// The seeds of past defects, and the faults and workloads that were added after them.
 pub const FIXED_SEEDS: &str = include_str!("../seeds.txt");
 
 /// Returns the choices that a seed must not make, because it is listed before them in [`FIXED_SEEDS`].

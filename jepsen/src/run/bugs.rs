@@ -133,7 +133,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_CASES: [BugCase; 21] = [
+pub const BUG_CASES: [BugCase; 22] = [
     BugCase {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -204,6 +204,14 @@ pub const BUG_CASES: [BugCase; 21] = [
         rate: 400,
         clients: 30,
         shown_by: TORN_LISTS,
+        ..DEFAULT
+    },
+    BugCase {
+        bug: "CounterBoundIgnored",
+        about: "a commit does not check the bounds of its additions",
+        workload: WorkloadKind::Tenants,
+        seconds: 5,
+        shown_by: &["beyond-bound"],
         ..DEFAULT
     },
     BugCase {

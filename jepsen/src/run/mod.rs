@@ -278,7 +278,11 @@ impl TestRun {
             split_keys,
             self.directory.clone(),
         );
-        cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
+        tokio::select! {
+            biased;
+            done = cluster.bootstrap(BOOTSTRAP_TIMEOUT) => done?,
+            failed = cluster.fail_on_exit() => match failed? {},
+        }
         if let Some(settings) = setup.placement {
             cluster.change_anywhere(What::Settings(settings)).await?;
         }

@@ -52,6 +52,7 @@ impl TestRun {
                 .unwrap_or(&self.parameters.server)
                 .clone(),
             environment,
+            api: self.parameters.workload.api(),
             nodes: self.parameters.nodes,
             directory: self.directory.clone(),
             namespaces: self.capabilities.namespaces.is_ok(),

@@ -88,6 +88,8 @@ impl HeavyLoad {
             WorkloadKind::Changelog | WorkloadKind::Index | WorkloadKind::Etcd => {
                 with_usual_keys(16, 200)
             }
+            // Each row is indexed, and the history contains it once for each of its readers.
+            WorkloadKind::Tenants => with_usual_keys(16, 400),
             // Each read returns a whole set.
             WorkloadKind::Set => with_usual_keys(32, 1000),
             WorkloadKind::Register

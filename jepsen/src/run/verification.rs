@@ -7,7 +7,7 @@ use super::subscribers::Subscribers;
 use super::{Observations, RunProgress, TestRun, finding};
 use crate::check::Anomaly;
 use crate::history::Recorder;
-use crate::hosts::{ReplicaComparison, Result, TestCluster};
+use crate::hosts::{Crash, ReplicaComparison, Result, TestCluster};
 use crate::nemesis::{self, InjectedFault};
 use crate::report::CrashReport;
 use crate::workload::SagaWorkers;
@@ -127,21 +127,20 @@ impl TestRun {
                 .findings
                 .push(finding("shutdown-timeout", text));
         }
-        let report = |crash: crate::hosts::Crash| CrashReport {
+        let report = |crash: &Crash| CrashReport {
             node: crash.node + 1,
             at_ns: crash
                 .at
                 .saturating_duration_since(recorder.began())
                 .as_nanos() as u64,
-            status: crash.status,
+            status: crash.status.clone(),
             disk_full: crash.disk_full,
         };
-        let crashes: Vec<CrashReport> = cluster.crashes().into_iter().map(report).collect();
+        let crashes = cluster.crashes();
         // A node is allowed to exit if its disk is full, so this is not a finding.
         for crash in crashes.iter().filter(|crash| !crash.disk_full) {
-            observations
-                .findings
-                .push(finding("node-crash", crash.to_string()));
+            let text = format!("{}{}", report(crash), crash.log_excerpt());
+            observations.findings.push(finding("node-crash", text));
         }
         for (node, line) in cluster.panics() {
             observations.findings.push(finding(
@@ -154,7 +153,7 @@ impl TestRun {
                 .notes
                 .push(format!("the nodes' data was not kept: {error}"));
         }
-        crashes
+        crashes.iter().map(report).collect()
     }
 }
 

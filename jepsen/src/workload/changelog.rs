@@ -1,11 +1,15 @@
 //! The `changelog` workload: writes of all kinds to all shards, scans, and subscribers to the changes.
+//!
+//! In the history, the deletion of a range consists of one deletion for each key that clients use in this range.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use futures::future::BoxFuture;
 use kvorum::client::{PutResult, ScanOptions};
 use kvorum::types::KeyRange;
 use kvorum::{Client, Error};
+use kvorum_types::codec::keyspace::user_key;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
@@ -30,6 +34,22 @@ const PADDED_BYTES: usize = 8 * 1024;
 /// The key ranges of the subscriber that receives only some of the changes. They contain keys of several
 /// shards.
 const PART: [(&str, Option<&str>); 2] = [("30", Some("98")), ("e", None)];
+/// Deleted ranges begin at or after this key.
+const RANGES_START: &str = "58";
+/// Deleted ranges end at or before this key. With two to four shards, a boundary lies between the two keys, and each shard
+/// keeps room for the probes of the readiness monitor.
+const RANGES_END: &str = "b8";
+const MAX_KEYS_PER_RANGE: usize = 16;
+
+/// The keys that deleted ranges can contain, in order.
+static RANGE_KEYS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let registers = (0..REGISTERS).map(register);
+    let numbers = (0..NUMBERS).map(|number| bucket_key(&format!("c{number}")));
+    let mut keys: Vec<String> = registers.chain(numbers).collect();
+    keys.retain(|key| (RANGES_START..RANGES_END).contains(&key.as_str()));
+    keys.sort();
+    keys
+});
 
 #[derive(Default)]
 pub struct ChangelogWorkload {
@@ -42,19 +62,11 @@ impl Workload for ChangelogWorkload {
             return WorkloadRequest::new(Function::Read, OpValue::Nil);
         }
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        let keys = match rng.random_range(0..100) {
-            0..4 => KEYS_PER_LARGE_TXN,
-            4..40 => 1,
-            _ => rng.random_range(2..=MAX_KEYS_PER_SMALL_TXN),
+        let steps = if rng.random_ratio(1, 12) {
+            steps_with_range(rng, number)
+        } else {
+            steps_on_distinct_keys(rng, number)
         };
-        let mut steps: Vec<MicroOp> = Vec::with_capacity(keys);
-        while steps.len() < keys {
-            // Every value and every delta is unique.
-            let step = step(rng, number * 100 + steps.len() as i64 + 1);
-            if steps.iter().all(|other| other.key() != step.key()) {
-                steps.push(step);
-            }
-        }
         WorkloadRequest::new(Function::Txn, OpValue::Txn(steps))
     }
 
@@ -82,6 +94,11 @@ impl Workload for ChangelogWorkload {
 
     fn hot_key(&self) -> String {
         bucket_key("k0")
+    }
+
+    fn locked_range(&self) -> Option<KeyRange> {
+        let [start, end] = [RANGES_START, RANGES_END].map(|key| user_key(key.as_bytes()));
+        Some(KeyRange::new(start, Some(end)))
     }
 
     fn parse_value(&self, stored: &[u8]) -> Result<i64, Error> {
@@ -120,6 +137,63 @@ impl Workload for ChangelogWorkload {
             spec("late", 60, false, SubscriptionArgs::default()),
         ]
     }
+}
+
+fn register(number: u32) -> String {
+    bucket_key(&format!("k{number}"))
+}
+
+fn steps_on_distinct_keys(rng: &mut SmallRng, request_number: i64) -> Vec<MicroOp> {
+    let keys = match rng.random_range(0..100) {
+        0..4 => KEYS_PER_LARGE_TXN,
+        4..40 => 1,
+        _ => rng.random_range(2..=MAX_KEYS_PER_SMALL_TXN),
+    };
+    let mut steps: Vec<MicroOp> = Vec::with_capacity(keys);
+    while steps.len() < keys {
+        // Every value and every delta is unique.
+        let step = step(rng, request_number * 100 + steps.len() as i64 + 1);
+        if steps.iter().all(|other| other.key() != step.key()) {
+            steps.push(step);
+        }
+    }
+    steps
+}
+
+/// Returns the deletion of a range, often with an earlier and a later write. Each of them can be in the range.
+fn steps_with_range(rng: &mut SmallRng, request_number: i64) -> Vec<MicroOp> {
+    let mut steps = Vec::new();
+    if rng.random() {
+        steps.push(step(rng, request_number * 100 + 1));
+    }
+
+    let from_start = &RANGE_KEYS[rng.random_range(0..RANGE_KEYS.len() - 1)..];
+    let length = rng.random_range(2..=MAX_KEYS_PER_RANGE);
+    steps.extend(from_start.iter().take(length).map(MicroOp::delete));
+
+    if rng.random() {
+        let key = register(rng.random_range(0..REGISTERS));
+        steps.push(MicroOp::write(key, request_number * 100 + 2));
+    }
+    steps
+}
+
+/// Returns the end of a range whose last key this step deletes: the next key that clients use.
+fn range_end(step: &MicroOp) -> Option<&'static str> {
+    let MicroOp::Delete { key } = step else {
+        return None;
+    };
+    let position = RANGE_KEYS.binary_search(key).ok()?;
+    Some(
+        RANGE_KEYS
+            .get(position + 1)
+            .map_or(RANGES_END, String::as_str),
+    )
+}
+
+/// Returns whether two steps delete adjacent keys, and are therefore executed as one range.
+fn is_same_range(first: &MicroOp, second: &MicroOp) -> bool {
+    matches!(second, MicroOp::Delete { key } if range_end(first) == Some(key.as_str()))
 }
 
 fn step(rng: &mut SmallRng, unique: i64) -> MicroOp {
@@ -164,7 +238,14 @@ async fn write_one(client: &Client, step: &MicroOp) -> RequestResult {
 async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
     let is_large = steps.len() >= KEYS_PER_LARGE_TXN;
     let committed = client.transact(|txn| async move {
-        for step in steps {
+        for group in steps.chunk_by(is_same_range) {
+            let step = &group[0];
+            if let [_, .., last] = group
+                && let Some(end) = range_end(last)
+            {
+                txn.delete_range(KeyRange::new(step.key().to_owned(), Some(end.into())))?;
+                continue;
+            }
             match step {
                 MicroOp::Write { key, value } => txn.put(key, format_value(*value, is_large))?,
                 MicroOp::Add { key, delta } => txn.add(key, *delta)?,
@@ -248,15 +329,12 @@ mod tests {
 
     #[test]
     fn values_are_unique_and_a_request_contains_each_key_once() {
-        let workload = ChangelogWorkload::default();
         let mut rng = SmallRng::seed_from_u64(1);
         let mut seen = HashSet::new();
         let mut sizes = HashSet::new();
         let mut keys = HashSet::new();
-        for _ in 0..2_000 {
-            let OpValue::Txn(steps) = workload.next(&mut rng).value else {
-                continue;
-            };
+        for number in 0..2_000 {
+            let steps = steps_on_distinct_keys(&mut rng, number);
             sizes.insert(steps.len());
             let of_request: HashSet<&str> = steps.iter().map(MicroOp::key).collect();
             assert_eq!(of_request.len(), steps.len());
@@ -269,6 +347,32 @@ mod tests {
         }
         assert_eq!(sizes, HashSet::from([1, 2, 3, 4, 5, KEYS_PER_LARGE_TXN]));
         assert_eq!(keys.len(), (REGISTERS + NUMBERS) as usize);
+    }
+
+    #[test]
+    fn deleted_ranges_span_shards_and_later_writes_can_divide_them() {
+        let workload = ChangelogWorkload::default();
+        let mut rng = SmallRng::seed_from_u64(1);
+        let boundary = super::super::split_keys(2).remove(0);
+        let mut across_shards = 0;
+        let mut divided = 0;
+        for _ in 0..2_000 {
+            let OpValue::Txn(steps) = workload.next(&mut rng).value else {
+                continue;
+            };
+            for group in steps.chunk_by(is_same_range) {
+                let [first, .., last] = group else { continue };
+                let range = first.key()..range_end(last).expect("a deletion");
+                across_shards += usize::from(range.contains(&boundary.as_str()));
+                if let Some(MicroOp::Write { key, .. }) = steps.last() {
+                    divided += usize::from(range.contains(&key.as_str()));
+                }
+            }
+        }
+        assert!(
+            across_shards > 20 && divided > 0,
+            "{across_shards}, {divided}"
+        );
     }
 
     #[test]

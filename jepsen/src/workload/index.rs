@@ -306,7 +306,8 @@ async fn dump(client: &Client, name: &str) -> RequestResult {
     )?;
     let computed = from_scan(
         &definition,
-        rows.iter().map(|row| (&row.key[..], &row.record.value[..])),
+        rows.iter()
+            .map(|row| (&row.key[..], &row.record.value[..], row.record.commit_ts)),
     )
     .map_err(|error| {
         Error::corrupt(format!(

@@ -15,7 +15,7 @@ use kvorum_jepsen::history::{
 fn generated() -> impl Iterator<Item = &'static str> {
     WORKLOADS
         .into_iter()
-        .filter(|workload| !["saga", "unique", "etcd", "temporal"].contains(workload))
+        .filter(|workload| !["saga", "unique", "tenants", "etcd", "temporal"].contains(workload))
 }
 
 fn checker(workload: &str) -> Box<dyn check::Checker> {

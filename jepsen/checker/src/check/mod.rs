@@ -20,6 +20,7 @@ pub mod saga;
 mod set;
 mod show;
 mod temporal;
+pub mod tenants;
 pub mod unique;
 mod write_skew;
 
@@ -100,7 +101,7 @@ impl Default for CheckOptions {
     }
 }
 
-pub const WORKLOADS: [&str; 14] = [
+pub const WORKLOADS: [&str; 15] = [
     "register",
     "append",
     "set",
@@ -112,6 +113,7 @@ pub const WORKLOADS: [&str; 14] = [
     "changelog",
     "index",
     "unique",
+    "tenants",
     "saga",
     "etcd",
     "temporal",
@@ -136,6 +138,7 @@ pub fn with_options(workload: &str, options: CheckOptions) -> Option<Box<dyn Che
         "changelog" => Box::new(ChangelogChecker::new(options)),
         "index" => Box::new(IndexChecker::new(options)),
         "unique" => Box::new(unique::UniqueChecker(options)),
+        "tenants" => Box::new(tenants::TenantsChecker(options)),
         "saga" => Box::new(SagaChecker::new(options)),
         "etcd" => Box::new(EtcdChecker::new(options)),
         "temporal" => Box::new(TemporalChecker::new(options)),

@@ -174,6 +174,7 @@ impl SimulatedHosts {
             at: Instant::now(),
             status,
             disk_full,
+            last_output: Vec::new(),
         });
     }
 
