@@ -89,11 +89,18 @@ async fn a_prefix_is_restored_beside_itself_as_its_dry_run_has_reported() -> Res
 
     let restore = "restore --prefix old/ --as-prefix copy/";
     let dry_run = format!("{restore} --dry-run");
-    let file = &backups.files(".data")[0];
-    let content = backups.read(file);
-    backups.write(file, Some(&content[1..]));
-    backups.fail(on(&cluster), &dry_run, 8);
-    backups.write(file, Some(&content));
+    let mut needed_files = 0;
+    for file in backups.files(".data") {
+        let content = backups.read(&file);
+        backups.write(&file, Some(&content[1..]));
+        let output = backups.command(on(&cluster), &dry_run).output();
+        backups.write(&file, Some(&content));
+        needed_files += usize::from(output.expect("started").status.code() == Some(8));
+    }
+    assert_eq!(
+        needed_files, 3,
+        "the keys, their changes and the last leases"
+    );
 
     let planned = backups.run(on(&cluster), &dry_run);
     assert_eq!(rows(&client, ScanOptions::all()).await, before);

@@ -10,9 +10,10 @@ use super::orphans::hash;
 use crate::target::{covering_indexes, is_live, key_range, next_rows};
 use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, IndexKind, UniqueValue};
+use kvorum_protocol::convert::printable_internal;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyPrefix, Result, Timestamp, printable};
+use kvorum_types::{Error, KeyPrefix, Result, Timestamp};
 
 /// Limits the memory for each index. A value needs about 100 bytes.
 const MAX_TRACKED_VALUES: usize = 1_000_000;
@@ -56,10 +57,10 @@ impl UniqueCheck {
                 .extend(freed.into_iter().flatten().map(|value| (value, false)));
         }
         for row in rows {
-            let (Some(key), Some(content)) = (keyspace::strip_user(&row.key), &row.value) else {
+            let Some(content) = &row.value else {
                 continue;
             };
-            let values = UniqueValue::of(&self.index, &key, content)
+            let values = UniqueValue::of(&self.index, &row.key, content)
                 .map_err(|error| self.refusal(&format!("it can't check a value: {error}")))?;
             if !is_live(row, self.now) {
                 continue;
@@ -69,7 +70,7 @@ impl UniqueCheck {
                 if self.is_taken.get(&value_hash) == Some(&true) {
                     return Err(self.refusal(&format!(
                         "{} and another restored key have {}",
-                        printable(&key),
+                        printable_internal(&row.key),
                         value.describe()
                     )));
                 }
@@ -102,17 +103,17 @@ impl UniqueCheck {
     }
 
     fn check_other_key(&self, row: &BackupRow) -> Result<()> {
-        let (Some(key), Some(content)) = (keyspace::strip_user(&row.key), &row.value) else {
+        let Some(content) = &row.value else {
             return Ok(());
         };
         // An index that is being built can cover rows that it would reject. They own the values that it can read.
-        let (values, _) = UniqueValue::of_stored(&self.index, &key, content);
+        let (values, _) = UniqueValue::of_stored(&self.index, &row.key, content);
         let is_restored =
             |value: &&UniqueValue<'_>| self.is_taken.contains_key(&hash(&value.owner_row()));
         match values.iter().find(is_restored) {
             Some(value) if is_live(row, self.now) => Err(self.refusal(&format!(
                 "the live key {} already has {}",
-                printable(&key),
+                printable_internal(&row.key),
                 value.describe()
             ))),
             _ => Ok(()),
