@@ -1,5 +1,5 @@
 # Builds the artifacts of a tag, and attaches them to a draft release. A manual run creates no draft.
-# docs/guides/releasing.md has the checklist.
+# CONTRIBUTING.md has the checklist.
 name: Release
 
 on:

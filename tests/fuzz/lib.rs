@@ -162,7 +162,11 @@ fn paths(data: &[u8]) -> bool {
     let index = |spec| {
         from_scan(
             &index_definition(spec)?,
-            [(key.as_bytes(), value.as_bytes())],
+            [(
+                key.as_bytes(),
+                value.as_bytes(),
+                kvorum_types::Timestamp::ZERO,
+            )],
         )
     };
     specs.map(|spec| index(spec).is_ok()).contains(&true)

@@ -46,6 +46,7 @@ def write(node):
     node.run("user set-quota ada --requests-per-s 1234")
     notes |= write_used_name(node)
     notes |= write_unsuitable_row(node)
+    notes |= write_audit_trail(node)
     write_sagas(node)
     notes["cursor"] = consume(node)[-1]["cursor"]
     expect(run_sink(node), ["item/1", "item/2"])
@@ -62,6 +63,8 @@ def use(node, notes):
     use_indexes(node)
     if "unsuitable_row" in notes:
         use_unsuitable_row(node, notes["unsuitable_row"])
+    if "trail_position" in notes:
+        use_audit_trail(node, notes["trail_position"])
     use_sagas(node, notes)
     use_etcd(node, notes)
 
@@ -145,6 +148,20 @@ def use_unsuitable_row(node, key):
     expect(node.objects("""query spent --where 'who = "ada"'""")[0]["sum"], 10)
     node.run("query spent", exit_code=2)
     node.expect_text("index dead-letters spent", key)
+
+
+def write_audit_trail(node):
+    node.run("index create trail --prefix trail/ --kind value --on commit-ts --wait")
+    for key in ["trail/c", "trail/b"]:
+        node.run(f"put {key} entry")
+    return {"trail_position": node.objects("query trail --limit 1")[-1]["position"]}
+
+
+def use_audit_trail(node, position):
+    node.run("index create trail --prefix trail/ --kind value --on commit-ts --if-changed --wait")
+    node.run("put trail/a entry")
+    expect([row["key"] for row in node.objects(f"query trail --after {position}")[:-1]], ["trail/b", "trail/a"])
+    node.run("index verify trail")
 
 
 def consume(node):

@@ -15,6 +15,7 @@ pub fn generate(out: &Path) -> Result<()> {
         "kvorum/v1/cluster.proto",
         "kvorum/v1/access.proto",
         "kvorum/v1/lease.proto",
+        "kvorum/v1/activity.proto",
         "kvorum/internal/v1/node.proto",
     ];
     let descriptors = protox::compile(protos, ["proto"])?;

@@ -2,6 +2,7 @@
 //! one's own writes, halted indexes, dead letters and versions.
 
 mod command;
+mod commit_order;
 mod consistency;
 mod ensure;
 mod large;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{
-    IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, Row, ScanOptions, Timestamp,
+    IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, ScanOptions, Timestamp,
 };
 use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan, normalise_dump};
 use kvorum_protocol::convert::index_spec_from_proto;
@@ -82,7 +83,7 @@ async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
     spec.on_error = RowErrorPolicy::DeadLetter;
     let definition = IndexDefinition::new(stored.id, stored.version, spec).expect("a definition");
     stored.rows = normalise_dump(&definition, &stored.rows).expect("consistent segments");
-    let computed = from_scan(&definition, rows.iter().map(key_and_value)).expect("computed");
+    let computed = from_scan(&definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..], row.record.commit_ts))).expect("computed");
     let computed: BTreeMap<Bytes, Bytes> = computed
         .into_iter()
         .map(|(key, value)| (key.slice(1..), value))
@@ -97,8 +98,4 @@ async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
         assert_eq!(stored, computed, "a row of {name}");
     }
     (stored.watermark, stored.rows.len())
-}
-
-fn key_and_value(row: &Row) -> (&[u8], &[u8]) {
-    (&row.key, &row.record.value)
 }

@@ -1,8 +1,10 @@
 //! Tests of reads, writes and transactions, including invalid and expensive ones.
 
+pub mod activity;
 mod backpressure;
 mod bad_commits;
 mod bad_input;
+mod bounded_adds;
 mod evaluation;
 mod export;
 mod key_waits;

@@ -11,6 +11,7 @@ mod proxy;
 mod quotas;
 mod requests;
 mod routes;
+mod tenants;
 mod users;
 
 use std::io::Write;

@@ -144,6 +144,7 @@ fn key_calls(now: u64) -> Vec<Call> {
 fn lease_calls() -> Vec<Call> {
     let unknown = || message!(LeaseRef, id: 404_u64);
     let put = message!(LeasedPut, key: "order/1", lease: 404_u64);
+    let orders = || message!(RangeRequest, range: message!(KeyRange, start: "order/", end: Bytes::from("order0")));
     vec![
         call(
             "Leases/Grant",
@@ -154,6 +155,11 @@ fn lease_calls() -> Vec<Call> {
         call("Leases/Revoke", WRITE, unknown()).fails_with("does not exist"),
         call("Leases/GetLease", READ, unknown()).fails_with("does not exist"),
         call("Leases/ListLeases", READ, ()),
+        call("Activity/ListLocks", READ, ()),
+        call("Activity/GetHotKeys", READ, ()),
+        call("Activity/EstimateSize", READ, orders()),
+        call("Activity/CountKeys", READ, orders()),
+        call("Activity/CancelTransaction", WRITE, message!(CancelTransactionRequest, id: "0123456789ab")),
         call(
             "Leases/PutWithLease",
             WRITE,

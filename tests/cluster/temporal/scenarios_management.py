@@ -149,7 +149,7 @@ async def history_pages_and_long_polls(t):
     for item in ("one", "two", "finish"):
         await send(handle, "put", item)
     t.note("followed", await followers)
-    # Temporal skips events if the workflow closes between such small pages: see findings/.
+    # Temporal skips events if the workflow closes between such small pages: see docs/decisions/processes/temporal-api.md.
     t.note("followed in pages", await follow(page_size=1))
     t.note("paged", [event.event_id async for event in handle.fetch_history_events(page_size=2)])
     request = api.GetWorkflowExecutionHistoryReverseRequest(

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade. With `--max-cluster-version 4`, a node with failpoints poses as the next release.
+//! Tests a rolling upgrade. With `--max-cluster-version 5`, a node with failpoints poses as the next release.
 
 mod fixtures;
 mod refusals;
@@ -8,9 +8,9 @@ use crate::support::{Cluster, Process, eventually};
 use crate::writers::Writers;
 
 const OLD: &[(&str, &str)] = &[];
-const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "4")];
+const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "5")];
 const TOO_OLD: &str =
-    "the cluster has version 4, but this node supports only cluster versions up to 3";
+    "the cluster has version 5, but this node supports only cluster versions up to 4";
 
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
@@ -23,7 +23,7 @@ async fn assert_old_version(cluster: &Cluster) {
         cluster.placement().await
     })
     .await;
-    assert_eq!(placement.cluster_version, 3);
+    assert_eq!(placement.cluster_version, 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,7 +38,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     eventually("the nodes that are not upgraded are listed", async || {
         let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout)
             .expect("text");
-        if text.contains("will rise to 4 when these nodes are upgraded and running: 3\n") {
+        if text.contains("will rise to 5 when these nodes are upgraded and running: 3\n") {
             Ok(())
         } else {
             Err(text)
@@ -57,7 +57,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 2, NEW).await;
     eventually("the cluster version rises", async || {
         match cluster.placement().await?.cluster_version {
-            4 => Ok(()),
+            5 => Ok(()),
             old => Err(format!("it is {old}")),
         }
     })
@@ -65,7 +65,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     writers.stop_and_check(&client).await;
 
     // Now an old release can't create a backup, open a data directory, or join.
-    let too_old = "has version 4, but this program supports only cluster versions up to 3";
+    let too_old = "has version 5, but this program supports only cluster versions up to 4";
     let location = cluster.dir.path().join("backups");
     let backup = command(
         &cluster.nodes[0],

@@ -4,7 +4,8 @@ use super::data::{LARGE_BYTES, SMALL_BYTES, TEXT, VALUE};
 use super::interfaces::Interface::{self, Cli, Etcd, Grpc, Python, Rust, Temporal};
 use super::interfaces::{Action, IN_FLIGHT};
 use super::jobs::History::{Distinct, Overwritten};
-use super::jobs::{bulk, changes, indexes, keys, processes};
+use super::jobs::uploads::Addition::{AuditTrail, Nothing, Quota};
+use super::jobs::{bulk, changes, indexes, keys, processes, uploads};
 use super::postgres::Statement;
 use super::row::Reference::{CpuOf, CpuOfRust, Own, Postgres, RateOf};
 use super::row::Row;
@@ -24,6 +25,7 @@ const OLD_SCAN: &str = "old scan of distinct keys";
 const CHANGES: &str = "changes of distinct keys";
 const INCREMENTAL: &str = "incremental backup of distinct keys";
 const FIRST_ROW: &str = "first row of a new range";
+const UPLOADS: &str = "uploads of eight writers";
 const ONE_WORKER: &str = "jobs of 10 ms, one worker";
 
 #[rustfmt::skip]
@@ -115,6 +117,11 @@ pub fn all() -> Vec<Row> {
         Row::new(ONE_WORKER, &[Rust], 20, async |t| processes::queue(t, 1, 10).await).nodes(3),
         Row::new("jobs of 10 ms, eight workers", &[Rust], 160, async |t| processes::queue(t, 8, 10).await).nodes(3)
             .against(RateOf(ONE_WORKER), AtLeast(5.0)),
+        Row::new(UPLOADS, &[Rust], 1_000, async |t| uploads::run(t, Nothing).await).nodes(3),
+        Row::new("uploads with an audit trail", &[Rust], 1_000, async |t| uploads::run(t, AuditTrail).await).nodes(3)
+            .against(RateOf(UPLOADS), AtLeast(0.8)),
+        Row::new("uploads with a quota", &[Rust], 1_000, async |t| uploads::run(t, Quota).await).nodes(3)
+            .against(RateOf(UPLOADS), AtLeast(0.8)),
         Row::new("sagas of three steps", &[Cli], 30, processes::sagas),
         Row::new("sagas of three steps", NATIVE_LIBRARIES, 300, processes::sagas),
         Row::new("timers of sagas", &[Rust], 4_000, processes::timers),

@@ -119,6 +119,8 @@ crate::named_enum! {
         Counter = "counter",
         /// Another key has the same value in a unique index. The error's kind is [`ErrorKind::Invalid`].
         Duplicate = "duplicate",
+        /// An addition would have passed its minimum or maximum. The error's kind is [`ErrorKind::Invalid`].
+        OutOfBounds = "out_of_bounds",
         /// Any other reason, which this version of kvorum does not know.
         Other = "other",
     }
@@ -362,6 +364,14 @@ impl Error {
             .is_some_and(|conflict| conflict.reason == ConflictReason::Duplicate)
     }
 
+    /// Returns whether an addition has failed because the sum would have passed its minimum or maximum.
+    /// [`Conflict::key`] is then the counter.
+    pub fn is_out_of_bounds(&self) -> bool {
+        self.conflict
+            .as_ref()
+            .is_some_and(|conflict| conflict.reason == ConflictReason::OutOfBounds)
+    }
+
     /// Returns this error with a message that quotes no values, for a log. The message can still name keys.
     #[must_use]
     pub fn without_values(&self) -> Self {
@@ -372,7 +382,9 @@ impl Error {
                 Some(found) => format!("duplicate value in the unique index {}", found.index),
                 None => "duplicate value in a unique index".to_owned(),
             },
-            Some(ConflictReason::Counter) => "an addition to a counter has failed".to_owned(),
+            Some(ConflictReason::Counter | ConflictReason::OutOfBounds) => {
+                "an addition to a counter has failed".to_owned()
+            }
             Some(_) if self.kind == ErrorKind::Invalid && key.is_some() => {
                 "a unique index can't check a value".to_owned()
             }
@@ -394,7 +406,9 @@ impl Error {
     /// addition or a duplicate, and [`ErrorKind::Conflict`] for all other reasons.
     pub fn conflict(message: impl Into<String>, conflict: Conflict) -> Self {
         let kind = match conflict.reason {
-            ConflictReason::Counter | ConflictReason::Duplicate => ErrorKind::Invalid,
+            ConflictReason::Counter | ConflictReason::OutOfBounds | ConflictReason::Duplicate => {
+                ErrorKind::Invalid
+            }
             _ => ErrorKind::Conflict,
         };
         Self {

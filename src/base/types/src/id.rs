@@ -106,3 +106,33 @@ pub struct RequestId {
 
 /// The id of a transaction. Its `seen_ts` is the start timestamp.
 pub type TxnId = RequestId;
+
+/// The number by which people refer to a transaction. With its whole id, another client could commit or abort it, so this
+/// is only half of the id's random bits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Display)]
+#[display("{_0:012x}")]
+pub struct PublicTxnId(u64);
+
+impl PublicTxnId {
+    const BITS: u32 = 48;
+
+    /// Returns the number of the transaction whose id has this [`unique`](RequestId::unique) part.
+    pub fn of(unique: u128) -> Self {
+        Self(unique as u64 % (1 << Self::BITS))
+    }
+}
+
+impl std::str::FromStr for PublicTxnId {
+    type Err = crate::Error;
+
+    fn from_str(text: &str) -> crate::Result<Self> {
+        match u64::from_str_radix(text, 16) {
+            Ok(number) if text.len() == Self::BITS as usize / 4 => Ok(Self(number)),
+            _ => Err(crate::Error::invalid(format!(
+                "{} is not the id of a transaction, which has 12 hexadecimal digits. Nothing was done: copy it from \
+                 `kvorum locks`",
+                crate::printable(text.as_bytes())
+            ))),
+        }
+    }
+}

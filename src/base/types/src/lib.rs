@@ -57,7 +57,7 @@ pub use error::{
     Result,
 };
 pub use expiry::Expiry;
-pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
+pub use id::{ClusterId, Epoch, LeaseId, NodeId, PublicTxnId, RequestId, ShardId, StoreId, TxnId};
 pub use key::{Direction, KeyPrefix, KeyRange, is_valid_name, key_after, prefix_end};
 pub use page_rows::{PageRows, RecordMetadata};
 pub use printable::{escaped_text, printable, quoted_key, tuple_or_text};

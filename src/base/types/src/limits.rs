@@ -76,6 +76,12 @@ pub const MAX_TXN_KEYS: usize = 10_000;
 pub const MAX_TXN_RANGES: usize = 1_000;
 /// The maximum number of keys that a transaction may read with `get_for_update`.
 pub const MAX_TXN_LOCKS: usize = 256;
+
+/// The number of bytes of a transaction's label that nodes keep.
+pub const MAX_LABEL_BYTES: usize = 128;
+
+/// The maximum length of the list of locks, and of each list of hot keys.
+pub const MAX_ACTIVITY_ROWS: usize = 1000;
 /// The maximum size of a transaction, in bytes of its read keys, written keys and values. The maximum lifetime of a transaction is
 /// [`MAX_COMMAND_AGE_MS`].
 pub const MAX_TXN_BYTES: usize = MAX_BATCH_BYTES;

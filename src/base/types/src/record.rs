@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Expiry, Timestamp};
+use super::{Expiry, Timestamp, counter};
 
 /// A value and the version metadata of its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -50,6 +50,13 @@ pub enum Expect {
     Value(Bytes),
     /// The key has exactly this value, and has neither a lease nor an expiry.
     PermanentValue(Bytes),
+    /// The key is a counter within these bounds. A missing key counts as 0.
+    Counter {
+        /// The smallest value that matches.
+        min: i64,
+        /// The largest value that matches.
+        max: i64,
+    },
 }
 
 impl Expect {
@@ -67,6 +74,10 @@ impl Expect {
     pub fn matches(&self, record: Option<&Record>) -> bool {
         match (self, record) {
             (Self::Absent, record) => record.is_none(),
+            (Self::Counter { min, max }, record) => {
+                let value = record.map_or(Some(0), |record| counter::parse(&record.value));
+                value.is_some_and(|value| (*min..=*max).contains(&value))
+            }
             (_, None) => false,
             (Self::Present, Some(_)) => true,
             (Self::Version(version), Some(record)) => record.version == *version,

@@ -66,6 +66,16 @@ pub enum Refusal {
     TooManyConstraints,
     /// A restore or an import has taken one of the keys offline. This refusal is not recorded.
     Offline,
+    /// The sum would be beyond a bound that the client has set.
+    OutOfBounds {
+        /// The internal key.
+        key: Bytes,
+        /// The current value of the counter.
+        value: i64,
+        delta: i64,
+        /// The minimum or the maximum that the sum would pass.
+        bound: i64,
+    },
 }
 
 /// The reason why a shard can't absorb another one.

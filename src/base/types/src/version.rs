@@ -28,8 +28,12 @@ impl ClusterVersion {
     pub const KEY_QUERIES: Self = Self(3);
     /// The first version in which a leader reports the transactions that also use the next shard.
     pub const CROSSING_REPORTS: Self = Self(3);
+    /// Adds the bounds of counters in transactions.
+    pub const COUNTER_BOUNDS: Self = Self(4);
+    /// The first version in which an index can have the commit timestamp as a field.
+    pub const COMMIT_ORDER: Self = Self(4);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::REVOCATIONS;
+    pub const NEWEST: Self = Self::COUNTER_BOUNDS;
 
     /// Converts a number that `sender` has sent.
     ///

@@ -293,6 +293,7 @@ impl ClientBuilder {
                 deadline,
                 policy: self.policy,
                 includes_offline: false,
+                label: None,
             },
         })
     }

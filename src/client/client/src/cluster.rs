@@ -3,9 +3,9 @@
 use crate::Client;
 use crate::decode::{each, if_set};
 use crate::listing::Listing;
-use kvorum_protocol::{convert, v1};
-use kvorum_types::codec::keyspace::user_range;
-use kvorum_types::{ClusterId, KeyRange, NodeId, Result, ShardId};
+use kvorum_protocol::{convert, v1, validate};
+use kvorum_types::codec::keyspace::{index_range, saga_range, system_range, user_range};
+use kvorum_types::{ClusterId, Error, KeyRange, NodeId, Result, ShardId};
 
 /// A node of the cluster.
 #[derive(Clone, PartialEq, Debug)]
@@ -29,12 +29,38 @@ pub struct NodeInfo {
 pub struct ShardInfo {
     /// The shard's id.
     pub id: ShardId,
+    /// What the shard stores: `system`, `user-keys`, `indexes`, `sagas` (with workflows), several of these separated by
+    /// commas, or `all`.
+    pub keyspace: String,
     /// The shard's range of user keys. `None` if it stores only metadata, indexes, sagas or workflows.
     pub keys: Option<KeyRange>,
     /// The nodes that have a replica.
     pub replicas: Vec<NodeId>,
     /// The leader, if it is known.
     pub leader: Option<NodeId>,
+}
+
+impl ShardInfo {
+    /// Returns the [`keyspace`](Self::keyspace) of a shard with this range of internal keys.
+    #[doc(hidden)]
+    pub fn keyspace_of(range: &KeyRange) -> String {
+        let keyspaces = [
+            ("system", system_range()),
+            ("user-keys", user_range(&KeyRange::all())),
+            ("indexes", index_range()),
+            ("sagas", saga_range()),
+        ];
+        let names: Vec<&str> = keyspaces
+            .iter()
+            .filter(|(_, keys)| keys.intersect(range).is_some())
+            .map(|(name, _)| *name)
+            .collect();
+        if names.len() == keyspaces.len() {
+            "all".to_owned()
+        } else {
+            names.join(",")
+        }
+    }
 }
 
 /// The health of a node, as the node reports it.
@@ -81,6 +107,26 @@ impl ClusterInfo<'_> {
         Listing::whole(async move { each(connection.map().await?.shards, shard) })
     }
 
+    /// Returns the shard that contains a key. The key need not exist. If the user may not read it, the result can be
+    /// another shard, because boundaries among such keys are hidden.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the key is empty or too long. `Unavailable` if the key's shard is not in the shard map yet.
+    pub async fn shard_of(self, key: impl AsRef<[u8]>) -> Result<ShardInfo> {
+        let key = key.as_ref();
+        validate::key(key)?;
+        let has_key =
+            |shard: &ShardInfo| shard.keys.as_ref().is_some_and(|keys| keys.contains(key));
+        let shards = self.shards().all().await?;
+        shards.into_iter().find(has_key).ok_or_else(|| {
+            Error::unavailable(format!(
+                "the shard map has no shard for the key {}, because a split or merge is in progress: try again",
+                kvorum_types::printable(key)
+            ))
+        })
+    }
+
     /// Asks the node with this gRPC address for its health.
     ///
     /// # Errors
@@ -114,6 +160,7 @@ fn shard(placement: v1::Placement) -> Result<ShardInfo> {
     let keys = shard.range.intersect(&user_range(&KeyRange::all()));
     Ok(ShardInfo {
         id: shard.id,
+        keyspace: ShardInfo::keyspace_of(&shard.range),
         keys: keys.as_ref().map(convert::user_range_of),
         replicas: shard.replicas,
         leader: if_set(placement.leader).map(NodeId),

@@ -553,6 +553,7 @@ fn is_met(expect: &Expect, record: Option<&Record>) -> bool {
         Expect::Value(value) | Expect::PermanentValue(value) => {
             record.is_some_and(|record| record.value == *value)
         }
+        Expect::Counter { .. } => expect.matches(record),
     }
 }
 

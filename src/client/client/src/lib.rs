@@ -71,6 +71,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod activity;
 mod builder;
 mod changes;
 #[doc(hidden)]
@@ -92,6 +93,7 @@ mod workflows;
 use std::fmt;
 use std::time::Duration;
 
+pub use activity::{Activity, HotKey, HotKeys, LockInfo, LockList, LockState, SizeEstimate};
 pub use builder::ClientBuilder;
 pub use changes::{
     ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, KeyWait, NamedConsumers,

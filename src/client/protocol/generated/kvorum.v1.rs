@@ -191,6 +191,9 @@ pub struct IndexQuery {
     /// a query fails with kind `invalid`, and the message names the row.
     #[prost(bool, tag = "16")]
     pub allow_incomplete: bool,
+    /// Continue after this `IndexPage.position`.
+    #[prost(bytes = "bytes", tag = "17")]
+    pub after: ::prost::bytes::Bytes,
 }
 /// One result of a query.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -250,6 +253,11 @@ pub struct IndexPage {
     /// The timestamp at which the first row of the whole index expires. Unset if no row expires.
     #[prost(uint64, optional, tag = "13")]
     pub first_expiry_ts: ::core::option::Option<u64>,
+    /// Set if the results are rows in commit order: the index has an ascending field `commit-ts`, and the filter has one
+    /// value for each field before it. A query with this value as `after` returns all later rows, at any later time. It is
+    /// empty if a page with a token has read nothing: the previous position then still applies.
+    #[prost(bytes = "bytes", tag = "14")]
+    pub position: ::prost::bytes::Bytes,
 }
 /// The reply to a request that waited until an index reached a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1066,7 +1074,7 @@ pub mod expiry {
 /// An expectation about the current value of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Expect {
-    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub expect: ::core::option::Option<expect::Expect>,
 }
 /// Nested message and enum types in `Expect`.
@@ -1091,7 +1099,20 @@ pub mod expect {
         /// The value equals these bytes, and the key has neither a lease nor an expiry.
         #[prost(bytes, tag = "6")]
         PermanentValue(::prost::bytes::Bytes),
+        /// The key is a counter within these bounds. A missing key counts as 0. As a condition of an addition, this bounds
+        /// the sum: to add 5 up to a maximum of 100, expect at most 95. A commit whose condition of this kind is not met
+        /// fails with kind `invalid` and the reason `REASON_OUT_OF_BOUNDS`.
+        #[prost(message, tag = "7")]
+        Counter(super::CounterBounds),
     }
+}
+/// The values that a counter may have, including both ends.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CounterBounds {
+    #[prost(sint64, optional, tag = "1")]
+    pub min: ::core::option::Option<i64>,
+    #[prost(sint64, optional, tag = "2")]
+    pub max: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutRequest {
@@ -1568,6 +1589,9 @@ pub struct ScanPageRequest {
     /// Also returns the keys that have expired, but whose deletion is not in the changelog yet. Ignored with `count_only`.
     #[prost(bool, tag = "4")]
     pub with_expired: bool,
+    /// With `lock_owner`: as in `CommitRequest`.
+    #[prost(string, tag = "5")]
+    pub label: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimestampRequest {
@@ -1678,6 +1702,9 @@ pub struct CommitRequest {
     /// `start_ts`. They count as read keys for the limits.
     #[prost(message, repeated, tag = "14")]
     pub absent_values: ::prost::alloc::vec::Vec<UniqueValueRef>,
+    /// A name for the transaction in logs and in the list of locks. Only its first 128 bytes are kept.
+    #[prost(string, tag = "15")]
+    pub label: ::prost::alloc::string::String,
 }
 /// Locks keys for a transaction, and reads them. Only available in a `Session` with the leader of the first key's shard.
 /// Locks only prevent conflicts, and can be lost. So the commit must still list each key in `read_keys` or
@@ -1715,6 +1742,9 @@ pub struct LockRequest {
     /// began before the locks have ended, or after half a second. Otherwise, such a write can cause another conflict.
     #[prost(bool, tag = "10")]
     pub is_retry: bool,
+    /// As in `CommitRequest`.
+    #[prost(string, tag = "11")]
+    pub label: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `LockRequest`.
 pub mod lock_request {
@@ -1784,6 +1814,9 @@ pub struct LockReply {
     /// Otherwise, it must check that its earlier reads are unchanged at `at_ts`, or start again.
     #[prost(uint32, optional, tag = "5")]
     pub first_changed: ::core::option::Option<u32>,
+    /// With `STATE_WAITING`: a description of the transaction that has the lock, for people.
+    #[prost(string, tag = "6")]
+    pub holder: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `LockReply`.
 pub mod lock_reply {
@@ -1811,6 +1844,9 @@ pub mod lock_reply {
         Waiting = 3,
         /// The wait would never end. Release all locks, and start again with another owner.
         Deadlock = 4,
+        /// An operator has cancelled the transaction, and its locks are gone. Don't commit or retry it. A renewal can get
+        /// this state, too.
+        Cancelled = 5,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1824,6 +1860,7 @@ pub mod lock_reply {
                 Self::Provisional => "STATE_PROVISIONAL",
                 Self::Waiting => "STATE_WAITING",
                 Self::Deadlock => "STATE_DEADLOCK",
+                Self::Cancelled => "STATE_CANCELLED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1834,6 +1871,7 @@ pub mod lock_reply {
                 "STATE_PROVISIONAL" => Some(Self::Provisional),
                 "STATE_WAITING" => Some(Self::Waiting),
                 "STATE_DEADLOCK" => Some(Self::Deadlock),
+                "STATE_CANCELLED" => Some(Self::Cancelled),
                 _ => None,
             }
         }
@@ -2302,6 +2340,9 @@ pub struct IndexVersionRequest {
     pub id: u64,
     #[prost(uint32, tag = "3")]
     pub version: u32,
+    /// The node sets this for a user who may read only some of the index's rows.
+    #[prost(message, optional, tag = "13")]
+    pub tenant: ::core::option::Option<TenantScope>,
     #[prost(
         oneof = "index_version_request::What",
         tags = "4, 5, 6, 7, 8, 9, 10, 11, 12"
@@ -2338,6 +2379,12 @@ pub mod index_version_request {
         #[prost(bool, tag = "12")]
         ReachLatest(bool),
     }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TenantScope {
+    /// The keys that the query's filter selects, and that the user may not read. The query fails if one of them exists.
+    #[prost(message, repeated, tag = "1")]
+    pub aliases: ::prost::alloc::vec::Vec<KeyRange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IndexVersionReply {
@@ -2665,6 +2712,8 @@ pub mod conflict {
         Duplicate = 7,
         /// A locking read would have waited for a transaction that waits for this one.
         Deadlock = 5,
+        /// A counter is outside the bounds of its condition. The kind of the error is `invalid`.
+        OutOfBounds = 8,
     }
     impl Reason {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2680,6 +2729,7 @@ pub mod conflict {
                 Self::Counter => "REASON_COUNTER",
                 Self::Duplicate => "REASON_DUPLICATE",
                 Self::Deadlock => "REASON_DEADLOCK",
+                Self::OutOfBounds => "REASON_OUT_OF_BOUNDS",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2692,6 +2742,7 @@ pub mod conflict {
                 "REASON_COUNTER" => Some(Self::Counter),
                 "REASON_DUPLICATE" => Some(Self::Duplicate),
                 "REASON_DEADLOCK" => Some(Self::Deadlock),
+                "REASON_OUT_OF_BOUNDS" => Some(Self::OutOfBounds),
                 _ => None,
             }
         }
@@ -5737,6 +5788,12 @@ pub struct ReplicaStatus {
     /// Whether the replica votes, is up to date, and is in contact with a leader that a majority follows.
     #[prost(bool, tag = "15")]
     pub serving: bool,
+    /// On the leader: the number of locks that locking reads hold, which `locks` doesn't include.
+    #[prost(uint64, tag = "16")]
+    pub held_locks: u64,
+    /// On the leader: the number of requests that wait for a lock of either kind.
+    #[prost(uint64, tag = "17")]
+    pub lock_waiters: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactRequest {
@@ -7601,6 +7658,429 @@ pub mod leases_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kvorum.v1.Leases", "PutWithLease"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLocksRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLocksReply {
+    /// At most 1,000.
+    #[prost(message, repeated, tag = "1")]
+    pub locks: ::prost::alloc::vec::Vec<LockInfo>,
+    /// Whether newer locks were omitted.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    /// The nodes that didn't reply, and whose locks are missing.
+    #[prost(uint64, repeated, tag = "3")]
+    pub unreachable_nodes: ::prost::alloc::vec::Vec<u64>,
+}
+/// A lock, or a wait for one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockInfo {
+    #[prost(enumeration = "lock_info::State", tag = "1")]
+    pub state: i32,
+    /// The key, or the start of `range`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// Set if the lock covers more than one key.
+    #[prost(message, optional, tag = "3")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The time since the lock was requested.
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
+    #[prost(message, optional, tag = "5")]
+    pub transaction: ::core::option::Option<TransactionInfo>,
+    /// With `STATE_WAITING`: the id of the holder.
+    #[prost(string, tag = "6")]
+    pub blocked_by: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub shard: u64,
+}
+/// Nested message and enum types in `LockInfo`.
+pub mod lock_info {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Unspecified = 0,
+        /// The lock of a locking read.
+        Held = 1,
+        Waiting = 2,
+        /// A commit over several shards is in progress. Only its first key in each shard is listed.
+        Committing = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Held => "STATE_HELD",
+                Self::Waiting => "STATE_WAITING",
+                Self::Committing => "STATE_COMMITTING",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "STATE_HELD" => Some(Self::Held),
+                "STATE_WAITING" => Some(Self::Waiting),
+                "STATE_COMMITTING" => Some(Self::Committing),
+                _ => None,
+            }
+        }
+    }
+}
+/// A transaction, or a single write. Unknown fields are empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionInfo {
+    /// 12 hexadecimal digits. Each attempt of a transaction can have another id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The address and port of the client's connection.
+    #[prost(string, tag = "3")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub label: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelTransactionRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// `TransactionInfo.id`.
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHotKeysRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The length of each list, at most 1,000. 0 means 10.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+/// Each list begins with its hottest key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetHotKeysReply {
+    /// Gets and locking reads. Scans are not counted.
+    #[prost(message, repeated, tag = "1")]
+    pub reads: ::prost::alloc::vec::Vec<HotKey>,
+    #[prost(message, repeated, tag = "2")]
+    pub writes: ::prost::alloc::vec::Vec<HotKey>,
+    /// Aborted commits, and waits for a lock.
+    #[prost(message, repeated, tag = "3")]
+    pub conflicts: ::prost::alloc::vec::Vec<HotKey>,
+    /// The nodes that didn't reply, and whose requests are missing.
+    #[prost(uint64, repeated, tag = "4")]
+    pub unreachable_nodes: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HotKey {
+    /// Keys that agree in their first 256 bytes are counted together, under these bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The estimated number of uses.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SizeEstimate {
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// The size of the keys and their current values, before compression.
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountKeysReply {
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+}
+/// The body of a `FeatureRequest` for the feature `activity`. Only the client libraries and the nodes use it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ActivityRequest {
+    /// Sorted, and without overlaps.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    #[prost(oneof = "activity_request::What", tags = "2, 3, 4, 5")]
+    pub what: ::core::option::Option<activity_request::What>,
+}
+/// Nested message and enum types in `ActivityRequest`.
+pub mod activity_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum What {
+        /// The id of one transaction, or an empty string for all.
+        #[prost(string, tag = "2")]
+        ListLocks(::prost::alloc::string::String),
+        #[prost(string, tag = "3")]
+        Cancel(::prost::alloc::string::String),
+        /// The length of each list.
+        #[prost(uint32, tag = "4")]
+        HotKeys(u32),
+        /// Between nodes: whether followers answer, too.
+        #[prost(bool, tag = "5")]
+        EstimateSize(bool),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ActivityReply {
+    #[prost(message, optional, tag = "1")]
+    pub locks: ::core::option::Option<ListLocksReply>,
+    #[prost(message, optional, tag = "2")]
+    pub hot_keys: ::core::option::Option<GetHotKeysReply>,
+    #[prost(message, optional, tag = "3")]
+    pub size: ::core::option::Option<SizeEstimate>,
+    /// Between nodes: the commits that the node coordinates.
+    #[prost(message, repeated, tag = "4")]
+    pub commits: ::prost::alloc::vec::Vec<TransactionInfo>,
+    /// Between nodes: the estimate for each part of the ranges that the node has.
+    #[prost(message, repeated, tag = "5")]
+    pub sizes: ::prost::alloc::vec::Vec<RangeSize>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeSize {
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    #[prost(message, optional, tag = "2")]
+    pub size: ::core::option::Option<SizeEstimate>,
+}
+/// Generated client implementations.
+pub mod activity_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Any node answers for the whole cluster. A user sees only the keys that it may read. A request without a range
+    /// applies to all keys.
+    #[derive(Debug, Clone)]
+    pub struct ActivityClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ActivityClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ActivityClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ActivityClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ActivityClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Lists who holds locks and who waits for them, oldest first.
+        pub async fn list_locks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLocksRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListLocksReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Activity/ListLocks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Activity", "ListLocks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Releases the locks of a transaction's locking reads, and makes it fail with kind `denied`. A commit that has
+        /// already been sent is not affected. Needs the permission to write all keys that it has locked. Returns the released
+        /// locks, which are none if the transaction has ended.
+        pub async fn cancel_transaction(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelTransactionRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListLocksReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Activity/CancelTransaction",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Activity", "CancelTransaction"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the keys with the most reads, writes and conflicts in the last four to five minutes, from a sample.
+        pub async fn get_hot_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetHotKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetHotKeysReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Activity/GetHotKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Activity", "GetHotKeys"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Estimates the size of a range from its first rows and the size of its files.
+        pub async fn estimate_size(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RangeRequest>,
+        ) -> std::result::Result<tonic::Response<super::SizeEstimate>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Activity/EstimateSize",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Activity", "EstimateSize"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Counts the keys of a range exactly, at one timestamp.
+        pub async fn count_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RangeRequest>,
+        ) -> std::result::Result<tonic::Response<super::CountKeysReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Activity/CountKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Activity", "CountKeys"));
             self.inner.unary(req, path, codec).await
         }
     }

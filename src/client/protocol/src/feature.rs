@@ -10,6 +10,7 @@ use crate::v1::{
 };
 use kvorum_types::TxnWrite;
 
+pub const ACTIVITY: &str = "activity";
 pub const INDEX: &str = "index";
 pub const LEASE: &str = "lease";
 pub const SAGA: &str = "saga";

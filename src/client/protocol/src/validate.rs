@@ -328,7 +328,9 @@ pub fn expect_bytes(key: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
             timestamp("expect.commit_ts", *ts)?;
             Ok(NUMBER_BYTES)
         }
-        Some(Expect::Absent(true) | Expect::Present(true) | Expect::Version(_)) => Ok(NUMBER_BYTES),
+        Some(
+            Expect::Absent(true) | Expect::Present(true) | Expect::Version(_) | Expect::Counter(_),
+        ) => Ok(NUMBER_BYTES),
         Some(Expect::Absent(false) | Expect::Present(false)) => Err(Error::invalid(format!(
             "the condition on key {} is `absent: false` or `present: false`: use `present: true` or \
              `absent: true` instead",
@@ -336,7 +338,7 @@ pub fn expect_bytes(key: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
         ))),
         None => Err(Error::invalid(format!(
             "the condition on key {} has no expectation: set one of absent, present, version, commit_ts, \
-             value",
+             value, counter",
             convert::printable(key)
         ))),
     }

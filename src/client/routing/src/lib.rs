@@ -45,6 +45,8 @@ pub struct Connection {
     pub policy: ReadPolicy,
     /// Whether reads also return the keys of an unfinished restore.
     pub includes_offline: bool,
+    /// The name of the transaction that uses this connection.
+    pub label: Option<Arc<str>>,
 }
 
 /// The state that all clones of a client share.
@@ -89,6 +91,12 @@ impl Deadline {
 }
 
 impl Connection {
+    /// Returns the part of the label that nodes keep, or an empty string.
+    pub fn label(&self) -> String {
+        let label = self.label.as_deref().unwrap_or_default();
+        label[..label.floor_char_boundary(limits::MAX_LABEL_BYTES)].to_owned()
+    }
+
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self {
             deadline: Deadline::After(deadline),

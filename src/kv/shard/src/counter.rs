@@ -9,18 +9,18 @@ use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::counter::{Lifetime, parse, sum, text};
 use kvorum_types::{Expiry, Outcome, Refusal, Result};
 
-/// Returns the value of a counter with the existing version `row` after adding `delta`. A large value is not read, because
-/// it can't be a counter.
+/// Returns the value of the existing version `row`. A large value is not read, because it can't be a counter.
+pub(super) fn stored_value(row: Option<&VersionRow>) -> Option<&[u8]> {
+    row.map(|row| row.inline_value().map_or(&[][..], |value| value))
+}
+
+/// Returns the value of a counter with the existing version `row` after adding `delta`.
 pub(super) fn stored_sum(
     key: &Bytes,
     row: Option<&VersionRow>,
     delta: i64,
 ) -> Result<i64, Refusal> {
-    sum(
-        key,
-        row.map(|row| row.inline_value().map_or(&[][..], |value| value)),
-        delta,
-    )
+    sum(key, stored_value(row), delta)
 }
 
 /// Returns the lease and the expiry of a counter with the existing version `row`.

@@ -88,6 +88,7 @@ pub use participant::status::{
 pub use range_validation::RangeValidation;
 pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
+pub use ranges::size::{RangeSize, estimate_size};
 pub use ranges::split_key::{
     MAX_CROSSING_PERCENT, next_key_of_txn, request_span, split_key_for_load, split_key_for_size,
 };

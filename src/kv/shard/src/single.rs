@@ -133,6 +133,10 @@ pub(super) fn matches(
             row.value_bytes() == value.len()
                 && expect.matches(row.load(view, key)?.into_record().as_ref())
         }
+        (Expect::Counter { min, max }, row) => {
+            let value = super::counter::stored_sum(&Bytes::new(), row, 0);
+            value.is_ok_and(|value| (*min..=*max).contains(&value))
+        }
         _ => expect.matches(row.and_then(VersionRow::record_without_value).as_ref()),
     })
 }

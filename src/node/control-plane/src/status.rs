@@ -9,6 +9,7 @@ use kvorum_member::measurements::now_unix_ms;
 use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, Role};
 use kvorum_protocol::{convert, v1};
+use kvorum_replica::lock_report::{ListedLock, LockStatus};
 use kvorum_replica::replica::Replica;
 use kvorum_types::ShardDescriptor;
 use kvorum_types::bugs::{self, Bug};
@@ -177,7 +178,12 @@ fn replica_status(group: &Group, replica: Option<&Replica>, serving: bool) -> v1
         range: state.stored_range().clone(),
         ..state.descriptor.clone()
     };
+    let in_memory = replica.map(Replica::locks_in_memory).unwrap_or_default();
+    let is_held = |lock: &&ListedLock| lock.status == LockStatus::Held;
+    let held_locks = in_memory.iter().filter(is_held).count();
     v1::ReplicaStatus {
+        held_locks: held_locks as u64,
+        lock_waiters: (in_memory.len() - held_locks) as u64,
         shard: Some(convert::descriptor_to_proto(&shard)),
         role: role.name().to_string(),
         term: status.term,

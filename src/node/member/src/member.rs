@@ -14,7 +14,8 @@ use std::sync::{Arc, Weak};
 use tokio::time::{Duration, Instant};
 
 use crate::disk_space::DiskSpace;
-use crate::measurements::{LagHistory, TrafficRecorder};
+use crate::measurements::hot_keys::HotKeys;
+use crate::measurements::{LagHistory, RunningCommits, TrafficRecorder};
 use crate::node_context::NodeContext;
 use crate::reads::closed_timestamp_updates::ClosedTimestampUpdater;
 use crate::stall_detector::NodeHealth;
@@ -67,6 +68,8 @@ pub struct Member {
     pub disk: Arc<DiskSpace>,
     /// The recent requests of this node, for the console.
     pub traffic: TrafficRecorder,
+    pub hot_keys: HotKeys,
+    pub commits: RunningCommits,
     /// The lag of consumers and indexes that this node has measured recently, for the console.
     pub lag: LagHistory,
     started: Instant,
@@ -128,6 +131,8 @@ impl Member {
             protections: KnownProtections::default(),
             started: Instant::now(),
             traffic: TrafficRecorder::default(),
+            hot_keys: HotKeys::default(),
+            commits: RunningCommits::default(),
             lag: LagHistory::default(),
         }
     }

@@ -14,8 +14,8 @@ use kvorum_replica::peer_call::{PeerCall, PeerMessage};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_types::{
-    ClusterId, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,
-    ShardId,
+    ClusterId, ClusterVersion, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome,
+    RequestId, Result, ShardId,
 };
 
 const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -150,6 +150,22 @@ impl NodeContext {
 
     pub fn multiraft(&self) -> &Arc<MultiRaft> {
         &self.multiraft
+    }
+
+    /// Checks that all nodes understand `what`, which needs the cluster version `needed`.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` otherwise. Clients retry, because a new cluster raises its version within seconds.
+    pub fn check_version(&self, needed: ClusterVersion, what: &str) -> Result<()> {
+        let version = self.multiraft().version().get();
+        if version >= needed {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "{what} needs cluster version {needed}, but the cluster has version {version}. Nothing was done: upgrade all \
+             nodes, and start them without --max-cluster-version"
+        )))
     }
 
     /// Fails with `Unavailable` if this node has taken the place of a member of another cluster. Its clients most

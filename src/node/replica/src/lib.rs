@@ -45,6 +45,7 @@ mod key_sampler;
 pub mod oracle_server;
 pub mod sequencer;
 
+pub mod lock_report;
 pub mod lock_waits;
 pub mod replica;
 #[cfg(test)]

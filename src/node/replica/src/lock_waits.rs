@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::lock_queue::LockWaiter;
+use crate::lock_report::{LockOwner, Obstacle};
 use crate::replica::Replica;
 use crate::sequencer::Submission;
 use crate::wait_times::{WaitCause, WaitTimer};
@@ -186,9 +187,17 @@ impl Replica {
             }
 
             let lock = blocker.map(|blocker| blocker.lock);
+            let listed = lock.as_ref().map(|lock| {
+                let obstacle = Obstacle {
+                    key: lock.key.clone(),
+                    holder: LockOwner::unknown(lock.txn.unique),
+                };
+                self.waiting_commands.enter(submission.id.unique, obstacle)
+            });
             let wait_end = self
                 .wait_for_turn(&mut waiter, lock.as_ref(), until)
                 .await?;
+            drop(listed);
             match (wait_end, lock) {
                 (WaitEnd::Ready, _) => {}
 

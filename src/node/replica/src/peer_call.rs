@@ -59,6 +59,7 @@ pub enum CallKind {
     Redundancy = 81,
     Disputed = 82,
     Crossing = 83,
+    Activity = 84,
 }
 
 impl CallKind {
@@ -92,6 +93,7 @@ impl CallKind {
             | Self::FindMerge
             | Self::Checksum
             | Self::Sample
+            | Self::Activity
             | Self::Diverged
             | Self::Disputed
             | Self::DiscardVersions => PeerCallClass::Maintenance,

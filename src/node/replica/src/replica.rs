@@ -30,6 +30,7 @@ use crate::blocking_reads::ReadLimits;
 use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use crate::key_sampler::KeySampler;
+use crate::lock_report::{LockOwner, WaitingCommands};
 use crate::lock_waits::{BlockingLock, LockDeadlines, halfway_to};
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
@@ -54,6 +55,7 @@ pub struct Replica {
     pub(crate) sequencer: Sequencer,
     pub unreplicated_locks: UnreplicatedLocks,
     pub running_commands: RunningCommands,
+    pub(crate) waiting_commands: WaitingCommands,
     /// The waits for unreplicated locks in all shards. Only used in the system shard.
     pub waits: Mutex<WaitForGraph>,
     pub context: ReplicaContext,
@@ -107,6 +109,7 @@ impl Replica {
             group,
             context,
             unreplicated_locks: UnreplicatedLocks::default(),
+            waiting_commands: WaitingCommands::default(),
             running_commands: RunningCommands::default(),
             waits: Mutex::default(),
             closed_timestamp_tracker: Mutex::default(),
@@ -154,8 +157,11 @@ impl Replica {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
-                    "a key was locked by another transaction (since {}) for too long. Nothing was done: retry",
-                    lock.prepare_ts
+                    "key {} was locked by another transaction (since {}) for too long: the commit of {} is unfinished. \
+                     Nothing was done: retry",
+                    kvorum_types::printable(lock.key.get(1..).unwrap_or_default()),
+                    lock.prepare_ts,
+                    LockOwner::unknown(lock.txn.unique)
                 ),
             )),
             outcome => Ok(outcome),
@@ -262,7 +268,15 @@ impl Replica {
     ) -> Option<WritePermit<'_>> {
         let _timer = WaitTimer::start(WaitCause::Lock);
         let until = halfway_to(deadline);
-        self.unreplicated_locks.admit(id, operation, until).await
+        let locks = &self.unreplicated_locks;
+        let mut admit = std::pin::pin!(locks.admit(id, operation, until));
+        if let std::task::Poll::Ready(permit) = futures::poll!(&mut admit) {
+            return permit;
+        }
+
+        let obstacle = locks.obstacle_of_command(id, operation);
+        let _listed = obstacle.map(|obstacle| self.waiting_commands.enter(id.unique, obstacle));
+        admit.await
     }
 
     /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a

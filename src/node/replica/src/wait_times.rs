@@ -1,8 +1,13 @@
 //! Measures what a request waits for, so that the log of slow requests can give the reason.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::lock_report::{Obstacle, Requester};
 
 kvorum_types::named_enum! {
     /// The names appear in the log of slow requests.
@@ -19,20 +24,53 @@ kvorum_types::named_enum! {
 
 /// The time that a request has waited for each cause, in microseconds. Concurrent waits are added up.
 #[derive(Clone, Default)]
-pub struct WaitTimes(Arc<[AtomicU64; WaitCause::ALL.len()]>);
+pub struct WaitTimes(Arc<RequestWaits>);
+
+#[derive(Default)]
+struct RequestWaits {
+    times: [AtomicU64; WaitCause::ALL.len()],
+    requester: Requester,
+    lock_wait: Mutex<Option<Box<LockWait>>>,
+}
+
+/// The last lock for which a request has waited.
+pub struct LockWait {
+    pub obstacle: Obstacle,
+    /// A locking read waits in a series of requests. These are its total waits before and after this request.
+    pub series: Option<Range<Duration>>,
+}
 
 tokio::task_local! {
     static CURRENT: WaitTimes;
 }
 
 impl WaitTimes {
+    pub fn new(requester: Requester) -> Self {
+        Self(Arc::new(RequestWaits {
+            requester,
+            ..RequestWaits::default()
+        }))
+    }
+
+    pub fn requester(&self) -> &Requester {
+        &self.0.requester
+    }
+
+    pub fn note_obstacle(&self, obstacle: Obstacle, series: Option<Range<Duration>>) {
+        *self.0.lock_wait.lock() = Some(Box::new(LockWait { obstacle, series }));
+    }
+
+    pub fn take_lock_wait(&self) -> Option<Box<LockWait>> {
+        self.0.lock_wait.lock().take()
+    }
+
     /// Returns the times of the current request, for work that continues in another task.
     pub fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
     pub fn add(&self, cause: WaitCause, time: Duration) {
-        self.0[cause as usize].fetch_add(time.as_micros() as u64, Ordering::Relaxed);
+        self.0.times[cause as usize].fetch_add(time.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Runs `work`, and adds its waits to these times.
@@ -43,7 +81,7 @@ impl WaitTimes {
     /// Explains why a request took as long as `total`. Returns the main reason, and the time spent on it.
     pub fn main_reason(&self, total: Duration) -> (&'static str, Duration) {
         let waited = |cause: WaitCause| {
-            Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed))
+            Duration::from_micros(self.0.times[cause as usize].load(Ordering::Relaxed))
         };
         let waits = WaitCause::ALL.map(|cause| (cause.name(), waited(cause).min(total)));
         let measured: Duration = waits.iter().map(|(_, time)| *time).sum();

@@ -5,6 +5,7 @@ use kvorum_member::FeatureEntry;
 pub const FEATURES: &[FeatureEntry] = &[
     FeatureEntry::of::<kvorum_index_engine::IndexFeature>(),
     FeatureEntry::of::<kvorum_lease::LeaseFeature>(),
+    FeatureEntry::of::<kvorum_activity::ActivityFeature>(),
     #[cfg(feature = "temporal")]
     FeatureEntry::of::<kvorum_temporal_server::WorkflowFeature>(),
     FeatureEntry::of::<kvorum_saga_engine::SagaFeature>(),

@@ -5,6 +5,7 @@ pub mod changes;
 pub mod indexes;
 pub mod keys;
 pub mod processes;
+pub mod uploads;
 
 use kvorum::client::Expiry;
 

@@ -104,6 +104,8 @@ bug_groups! {
         ChangesPastLocks,
         /// A commit doesn't check the value of a locking read, although the lock may have been lost.
         LockingReadTrusted,
+        /// A commit doesn't check the bounds of its additions.
+        CounterBoundIgnored,
         /// An index reports a watermark that it has not reached yet.
         IndexWatermarkAhead,
         /// An index is updated without checking whether another projector has changed the checkpoint.

@@ -311,11 +311,22 @@ impl Client {
     /// Returns the value that the changes up to `at` have left at a key, even if it has expired.
     #[doc(hidden)]
     pub async fn value_after_changes(&self, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
+        let record = self.record_after_changes(key, at).await?;
+        Ok(record.map(|record| record.value))
+    }
+
+    /// Like [`value_after_changes`](Self::value_after_changes), with the value's metadata.
+    #[doc(hidden)]
+    pub async fn record_after_changes(
+        &self,
+        key: &Bytes,
+        at: Timestamp,
+    ) -> Result<Option<crate::Record>> {
         let options = ScanOptions::within(KeyRange::single(key.clone()))
             .at(at)
             .with_expired();
         let row = self.scan(options).next().await.transpose()?;
-        Ok(row.map(|row| row.record.value))
+        Ok(row.map(|row| row.record))
     }
 }
 

@@ -42,6 +42,9 @@ pub struct QueryPage {
     pub read_ts: Timestamp,
     /// The token for the [next page](IndexQuery::page_token). `None` for the last page.
     pub next: Option<Bytes>,
+    /// Where a later query can continue with [`IndexQuery::after`]. Set only if the results are rows in commit order. If a
+    /// page with a token has none, that of the previous page still applies.
+    pub position: Option<Bytes>,
     /// A description of how the query was executed, with one line for each step. Empty unless it was
     /// [requested](IndexQuery::explain).
     pub explain: Vec<String>,
@@ -248,6 +251,15 @@ impl IndexQuery {
         self
     }
 
+    /// Returns only the rows after a [`QueryPage::position`]. Unlike a page token, a position never expires, and the query
+    /// also returns the rows that were committed later. An empty position is before all rows.
+    ///
+    /// The index needs an ascending field `commit-ts`, and the filter one value for each field before it.
+    pub fn after(mut self, position: impl Into<Bytes>) -> Self {
+        self.request.after = position.into();
+        self
+    }
+
     /// Sets the writes for which the query waits. Defaults to [`Freshness::Latest`].
     pub fn freshness(mut self, freshness: Freshness) -> Self {
         self.freshness = freshness;
@@ -315,6 +327,7 @@ impl IndexQuery {
             watermark: Timestamp(page.watermark),
             read_ts: Timestamp(page.read_ts),
             next: if_set(page.page_token),
+            position: if_set(page.position),
             explain: page.explain,
             version: page.version,
             halted: if_set(page.halted),
@@ -342,6 +355,7 @@ impl IndexQuery {
                 .await?;
             all.items.extend(page.items);
             all.next = page.next;
+            all.position = page.position.or(all.position);
         }
         Ok(all)
     }

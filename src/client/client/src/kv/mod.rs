@@ -3,6 +3,7 @@
 pub mod batch;
 pub mod batch_txn;
 pub mod bounded;
+mod bounded_add;
 pub mod delete_prefix;
 pub mod reads;
 pub mod scan;

@@ -506,6 +506,7 @@ impl ScanCursor {
             count_only: matches!(self.purpose, ScanPurpose::Count),
             with_expired: self.with_expired,
             lock_owner,
+            label: self.client.connection.label(),
         })
     }
 

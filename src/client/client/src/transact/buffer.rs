@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::deleted_ranges::{self, DeletedRanges};
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
-use kvorum_types::counter;
+use kvorum_types::counter::{self, CounterBounds};
 use kvorum_types::{Error, Expiry, KeyRange, Record, Refusal, Result, Timestamp, limits};
 
 /// The combined effect of all writes of a transaction to one key.
@@ -157,6 +157,8 @@ struct ScanRead {
 pub(super) struct TxnBuffer {
     phase: TxnPhase,
     writes: BTreeMap<Bytes, BufferedWrite>,
+    /// For keys whose write is an addition: the stored values with which no bounded addition passes its bounds.
+    bounds: BTreeMap<Bytes, CounterBounds>,
     /// A key in `writes` that is also in these ranges was written after their deletion.
     deleted: DeletedRanges,
     reads: BTreeSet<Bytes>,
@@ -247,6 +249,9 @@ impl TxnBuffer {
             }
             _ => write,
         };
+        if !write.needs_base() {
+            self.bounds.remove(&key);
+        }
         self.bytes += write.size_bytes();
         match self.writes.insert(key.clone(), write) {
             Some(before) => self.bytes -= before.size_bytes(),
@@ -258,7 +263,38 @@ impl TxnBuffer {
         self.check_limits()
     }
 
+    /// Buffers an addition whose sum must be within `bounds`. If the transaction has written the value itself, checks this
+    /// at once.
+    pub(super) fn add_within(
+        &mut self,
+        key: &[u8],
+        delta: i64,
+        bounds: CounterBounds,
+        expiry: Expiry,
+    ) -> Result<()> {
+        let key = Bytes::copy_from_slice(key);
+        let allowed = bounds.before_adding(delta);
+        let stored_bounds = match self.own_write(&key) {
+            None => allowed,
+            Some(BufferedWrite::Add(earlier, _)) => allowed.before_adding(*earlier),
+            Some(own) => {
+                let record = apply_write(&key, Some(own), None)?;
+                let held = record.as_ref().map(|record| &*record.value);
+                allowed
+                    .check(&user_key(&key), held, delta)
+                    .map_err(|refusal| convert::refusal_to_error(&refusal))?;
+                return self.write(&key, BufferedWrite::Add(delta, expiry));
+            }
+        };
+
+        self.write(&key, BufferedWrite::Add(delta, expiry))?;
+        let combined = self.bounds.entry(key).or_insert(stored_bounds);
+        *combined = combined.intersect(stored_bounds);
+        Ok(())
+    }
+
     fn discard_write(&mut self, key: &Bytes) {
+        self.bounds.remove(key);
         if let Some(write) = self.writes.remove(key) {
             self.bytes -= key.len() + write.size_bytes();
             self.read_and_written -= usize::from(self.reads.contains(key));
@@ -444,6 +480,7 @@ impl TxnBuffer {
         let deleted = ended.deleted.around(ended.writes.keys());
         let Self {
             writes,
+            bounds,
             reads,
             absent_values,
             commit,
@@ -451,7 +488,12 @@ impl TxnBuffer {
         } = ended;
         // A key in a scanned range needs no separate check.
         let is_unscanned = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
+        let condition = |(key, bounds): (Bytes, CounterBounds)| v1::Condition {
+            key,
+            expect: Some(convert::expect_to_proto(bounds.into())),
+        };
         Some(v1::CommitRequest {
+            conditions: bounds.into_iter().map(condition).collect(),
             read_keys: reads.into_iter().filter(is_unscanned).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes

@@ -93,7 +93,6 @@ struct TxnRetryState {
 #[must_use]
 pub struct TransactionBuilder {
     client: Client,
-    label: Option<String>,
     priority: Priority,
     max_attempts: u32,
     read_only: bool,
@@ -137,7 +136,8 @@ impl Client {
     ///   written.
     /// - `Unavailable` if no node could commit the transaction before the deadline. Nothing was written.
     /// - `Undetermined` if the commit was sent, but its outcome could not be determined before the deadline.
-    /// - `Invalid` if the transaction exceeds a limit, or if it adds to a value that is not a counter.
+    /// - `Invalid` if the transaction exceeds a limit, or if an addition fails.
+    /// - `Denied` if the transaction was [cancelled](crate::Activity::cancel). Nothing was written.
     pub async fn transact<T, F, Fut>(&self, body: F) -> Result<CommitResult<T>>
     where
         F: FnMut(Txn) -> Fut,
@@ -205,7 +205,6 @@ impl Client {
     pub fn transaction(&self) -> TransactionBuilder {
         TransactionBuilder {
             client: self.clone(),
-            label: None,
             priority: Priority::default(),
             max_attempts: u32::MAX,
             read_only: false,
@@ -215,9 +214,10 @@ impl Client {
 }
 
 impl TransactionBuilder {
-    /// Sets a name that appears in errors and logs.
+    /// Sets a name that appears in errors, in the logs of nodes, and in the [list of locks](crate::Activity::locks). Nodes
+    /// keep its first 128 bytes.
     pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.label = Some(label.into());
+        self.client.connection.label = Some(label.into().into());
         self
     }
 
@@ -298,7 +298,11 @@ impl TransactionBuilder {
                 txn.read_only()?;
             }
             let Ok(result) = timeout_at(until, body(txn.clone())).await else {
-                return Err(self.timeout_error(state.attempts).into());
+                let error = match txn.inner.reader.locks.wait_timeout() {
+                    Some(waiting) => self.add_label(waiting),
+                    None => self.timeout_error(state.attempts),
+                };
+                return Err(error.into());
             };
 
             let error = match result {
@@ -321,6 +325,13 @@ impl TransactionBuilder {
                 },
             };
 
+            if error.kind == ErrorKind::Conflict {
+                let locks = &txn.inner.reader.locks;
+                locks
+                    .check_not_cancelled()
+                    .map_err(|error| self.add_label(error))?;
+            }
+
             // An attempt that locks more keys waits for these locks, so it needs no backoff.
             let locks_more = plan.after_failure(&txn, &error, state.attempts);
             let wait = self.wait_after(error, &mut state)?;
@@ -333,7 +344,7 @@ impl TransactionBuilder {
     /// Returns the wait before the next attempt, or the final error if there won't be another attempt.
     fn wait_after(&self, error: Error, state: &mut TxnRetryState) -> Result<Duration> {
         tracing::debug!(
-            label = self.label, attempts = state.attempts,
+            label = self.client.connection.label.as_deref(), attempts = state.attempts,
             error = %error.without_values(),
             "the attempt was not committed"
         );
@@ -392,7 +403,7 @@ impl TransactionBuilder {
     }
 
     fn name(&self) -> String {
-        match &self.label {
+        match &self.client.connection.label {
             Some(label) => format!("the transaction {label:?}"),
             None => "the transaction".to_owned(),
         }
@@ -400,7 +411,7 @@ impl TransactionBuilder {
 
     /// Adds the transaction's label to an error, if the transaction has a label.
     fn add_label(&self, error: Error) -> Error {
-        match &self.label {
+        match &self.client.connection.label {
             Some(_) => Error {
                 message: format!("{}: {}", self.name(), error.message),
                 ..error

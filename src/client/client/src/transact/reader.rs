@@ -521,7 +521,8 @@ impl TxnReader {
         let is_only_read = refreshable.values.len() == 1 && commit.read_keys == [key.clone()];
         let can_be_condition =
             is_only_read && writes.contains(key) && seen.as_ref().is_none_or(is_only_a_small_value);
-        if !can_be_condition {
+        // A key can have only one condition, and a bounded addition may have set it.
+        if !can_be_condition || !commit.conditions.is_empty() {
             return self.confirm_provisional(&mut refreshable).await;
         }
 

@@ -11,6 +11,7 @@ use super::buffer::{self, BufferedWrite, TxnBuffer};
 use super::lookup::HashedRows;
 use super::reader::TxnReader;
 use kvorum_protocol::{convert, v1, validate};
+use kvorum_types::counter::CounterBounds;
 use kvorum_types::{
     Conflict, ConflictReason, Error, ErrorKind, Expiry, KeyRange, Record, RequestId, Result,
     Timestamp, limits,
@@ -348,6 +349,17 @@ impl Txn {
             .write(key.as_ref(), BufferedWrite::Add(delta, expiry))
     }
 
+    pub(crate) fn buffer_bounded_add(
+        &self,
+        key: &[u8],
+        delta: i64,
+        bounds: CounterBounds,
+        expiry: Expiry,
+    ) -> Result<()> {
+        let mut buffer = self.inner.buffer.lock();
+        buffer.add_within(key, delta, bounds, expiry)
+    }
+
     /// Starts a saga when the transaction is committed.
     ///
     /// # Errors
@@ -417,12 +429,15 @@ impl Txn {
         }
         let (reads, writes) = self.inner.buffer.lock().keys();
         let mut commit = self.inner.buffer.lock().end();
+        let bound_count = commit.as_ref().map_or(0, |commit| commit.conditions.len());
         let read_ts = reader.end(commit.as_mut(), &writes).await?;
         let Some(mut commit) = commit else {
             return Ok(read_ts.unwrap_or_default());
         };
 
+        reader.locks.check_before_commit().await?;
         self.set_timestamps(&mut commit, read_ts, until).await?;
+        commit.label = reader.client.connection.label();
 
         commit.can_lock = self.retry_can_lock(&commit, reads.len() + writes.len());
         validate::commit(&commit)?;
@@ -430,7 +445,7 @@ impl Txn {
         // A locking read can return a *provisional* value: one that the previous holder of the lock is still committing. If
         // that was the attempt's only read and the attempt writes the key, `reader.end` doesn't confirm the value. It returns
         // no timestamp, and adds a condition to the commit instead, so that the shard checks the value.
-        let is_provisional = read_ts.is_none() && !commit.conditions.is_empty();
+        let is_provisional = read_ts.is_none() && commit.conditions.len() > bound_count;
         let ranges = commit
             .read_ranges
             .iter()

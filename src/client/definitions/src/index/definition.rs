@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
+use super::{DatumType, Field, FieldSource, Language, PartialFilter, SortOrder, check_limit};
 use crate::index::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS};
 use crate::unknown_name;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_NAME_BYTES};
@@ -168,6 +168,12 @@ impl ParsedIndexSpec {
         .range()
     }
 
+    /// Returns whether the index depends on the commit timestamps of rows.
+    pub fn has_commit_ts(&self) -> bool {
+        let mut fields = self.on.iter();
+        fields.any(|field| field.source == FieldSource::CommitTs)
+    }
+
     /// Returns the rest of a user key after the prefix, or `None` if the index doesn't cover the key.
     pub fn strip_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
         if self.prefix_is_tuple {
@@ -212,6 +218,7 @@ impl IndexDefinition {
         check_text_fields(&spec)?;
         check_covering_order(&spec)?;
         check_lists(&spec)?;
+        check_commit_ts(&spec)?;
         let partial = PartialFilter::parse(&mut spec)?;
         Ok(Self {
             stored: Arc::new(StoredDefinition { id, version, spec }),
@@ -346,6 +353,19 @@ fn check_lists(spec: &ParsedIndexSpec) -> Result<()> {
             "index {} is on the lists {} and {}, but can only be on one: add the other one to `covering`, or create a \
              second index",
             spec.name, first.name, second.name
+        )));
+    }
+    Ok(())
+}
+
+fn check_commit_ts(spec: &ParsedIndexSpec) -> Result<()> {
+    let mut other_fields = spec.measure.iter().chain(&spec.covering);
+    let is_misplaced = other_fields.any(|field| field.source == FieldSource::CommitTs)
+        || (spec.has_commit_ts() && spec.kind != IndexKind::Value);
+    if is_misplaced {
+        return Err(Error::invalid(format!(
+            "index {} can't use commit-ts in this way: only an index of the kind value can have it, as a field in `on`",
+            spec.name
         )));
     }
     Ok(())

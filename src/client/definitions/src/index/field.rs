@@ -124,6 +124,12 @@ impl Field {
                     wanted.name()
                 )))
             }
+            Some(wanted) if wanted != DatumType::Number && self.source == FieldSource::CommitTs => {
+                Err(Error::invalid(format!(
+                    "the field {name} can't be a {}: timestamps are numbers",
+                    wanted.name()
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -133,6 +139,7 @@ impl Field {
     pub fn known_type(&self) -> Option<DatumType> {
         match self.datum_type {
             None if self.source.is_always_text() => Some(DatumType::String),
+            None if self.source == FieldSource::CommitTs => Some(DatumType::Number),
             declared => declared,
         }
     }

@@ -13,7 +13,7 @@ use kvorum_types::{Error, Result};
 const DEFAULT_SEPARATOR: u8 = b'/';
 
 /// Where the value of a field comes from. The text form is `$.json.path`, `key-part:1`, `key-part:1(-)`,
-/// `key-element:1` or `key`.
+/// `key-element:1`, `key` or `commit-ts`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum FieldSource {
@@ -32,6 +32,8 @@ pub enum FieldSource {
     Key,
     /// An element of a tuple key, counted from 0 after the index's prefix. Numbers keep their type.
     KeyElement(u16),
+    /// The commit timestamp of the row, as reads report it.
+    CommitTs,
 }
 
 /// A JSON path (RFC 9535) to the values of a field. The path can contain names, indexes, slices and
@@ -336,6 +338,7 @@ impl FieldSource {
             Self::KeyPart { part, .. } => Some(format!("key_part_{part}")),
             Self::KeyElement(position) => Some(format!("key_element_{position}")),
             Self::Key => Some("key".into()),
+            Self::CommitTs => Some("commit_ts".into()),
         }
     }
 
@@ -359,6 +362,7 @@ impl fmt::Display for FieldSource {
             Self::KeyPart { part, separator } => write!(f, "key-part:{part}(\\x{separator:02x})"),
             Self::KeyElement(position) => write!(f, "key-element:{position}"),
             Self::Key => f.write_str("key"),
+            Self::CommitTs => f.write_str("commit-ts"),
         }
     }
 }
@@ -373,12 +377,15 @@ impl FromStr for FieldSource {
         if text == "key" {
             return Ok(Self::Key);
         }
+        if text == "commit-ts" {
+            return Ok(Self::CommitTs);
+        }
 
         let invalid = || {
             Error::invalid(format!(
                 "invalid source {text:?} of a field: use a JSON path ($.country), a part of the key counted \
                  from 0 (key-part:1, or key-part:1(-) if - separates the parts), an element of a tuple key \
-                 (key-element:1), or key for the whole key"
+                 (key-element:1), key for the whole key, or commit-ts for the commit timestamp"
             ))
         };
         let position = |digits: &str| {

@@ -10,8 +10,8 @@ use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
     AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error,
-    ErrorCause, ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp,
-    printable,
+    ErrorCause, ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, PublicTxnId,
+    Refusal, Timestamp, printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -77,6 +77,19 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
             i64::MIN,
             i64::MAX
         )),
+        Refusal::OutOfBounds {
+            key,
+            value,
+            delta,
+            bound,
+        } => Error::conflict(
+            format!(
+                "adding {delta} to counter {}, which is {value}, would leave it beyond its bound of {bound}: nothing \
+                 was written",
+                printable_internal(key)
+            ),
+            conflict(ConflictReason::OutOfBounds, Some(key), None, true),
+        ),
         Refusal::TooOld { age_ms } => Error::new(
             ErrorKind::TooOld,
             format!(
@@ -187,6 +200,7 @@ fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) ->
         ConflictReason::Deadlock => Reason::Deadlock,
         ConflictReason::RolledBack => Reason::RolledBack,
         ConflictReason::Counter => Reason::Counter,
+        ConflictReason::OutOfBounds => Reason::OutOfBounds,
         ConflictReason::Duplicate => Reason::Duplicate,
         ConflictReason::Other => Reason::Unspecified,
     };
@@ -224,6 +238,7 @@ fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
         Reason::Deadlock => ConflictReason::Deadlock,
         Reason::RolledBack => ConflictReason::RolledBack,
         Reason::Counter => ConflictReason::Counter,
+        Reason::OutOfBounds => ConflictReason::OutOfBounds,
         Reason::Duplicate => ConflictReason::Duplicate,
         Reason::Unspecified => ConflictReason::Other,
     };
@@ -368,6 +383,7 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
         AbortReason::Counter(refusal) => {
             let key = match &**refusal {
                 Refusal::NotACounter { key } | Refusal::CounterOverflow { key, .. } => Some(key),
+                Refusal::OutOfBounds { .. } => return refusal_to_error(refusal),
                 _ => None,
             };
             let error = refusal_to_error(refusal);
@@ -412,9 +428,10 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
 /// Errors must not contain the id of another transaction. With this id, a client could commit or abort it.
 fn locked(lock: &Lock, is_final: bool) -> Error {
     let message = format!(
-        "key {} has been locked since {} by another transaction: nothing was written; retry",
+        "key {} has been locked since {} by another transaction ({}): nothing was written; retry",
         printable_internal(&lock.key),
-        lock.prepare_ts
+        lock.prepare_ts,
+        PublicTxnId::of(lock.txn.unique)
     );
     Error::conflict(
         message,

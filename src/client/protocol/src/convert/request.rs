@@ -381,6 +381,10 @@ pub fn expect_from_proto(of: &[u8], expect: Option<v1::Expect>) -> Result<Expect
         Some(Proto::CommitTs(ts)) => Ok(Expect::CommitTs(Timestamp(ts))),
         Some(Proto::Value(value)) => Ok(Expect::Value(value)),
         Some(Proto::PermanentValue(value)) => Ok(Expect::PermanentValue(value)),
+        Some(Proto::Counter(bounds)) => Ok(Expect::Counter {
+            min: bounds.min.unwrap_or(i64::MIN),
+            max: bounds.max.unwrap_or(i64::MAX),
+        }),
         None => Err(Error::invalid("an expectation is empty")),
     }
 }
@@ -394,6 +398,10 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
         Expect::CommitTs(ts) => Proto::CommitTs(ts.0),
         Expect::Value(value) => Proto::Value(value),
         Expect::PermanentValue(value) => Proto::PermanentValue(value),
+        Expect::Counter { min, max } => Proto::Counter(v1::CounterBounds {
+            min: Some(min),
+            max: Some(max),
+        }),
     };
     v1::Expect {
         expect: Some(expect),

@@ -357,6 +357,7 @@ impl Connection {
             id,
             version,
             what: Some(what),
+            tenant: None,
         };
         let reply = self
             .send(

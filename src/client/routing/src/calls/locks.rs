@@ -26,12 +26,17 @@ use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{Conflict, ConflictReason, Error, KeyRange, Record, Result, Timestamp, limits};
+use kvorum_types::{
+    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, Result, Timestamp, limits,
+};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3);
 /// How long a key counts as contended after a transaction had to wait in order to write it.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 const MAX_CONTENDED_KEYS: usize = 256;
+/// A transaction that has had locks for this long asks before its commit whether it was cancelled. Nobody can have seen and
+/// cancelled a younger one.
+const CANCELLABLE_AFTER: Duration = Duration::from_millis(250);
 const FIRST_ROUND: u32 = 1;
 
 /// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
@@ -89,6 +94,12 @@ struct HeldLockState {
     releases: u32,
     /// Whether the transaction has ended. A clone of its handle may still try to lock keys.
     is_closed: bool,
+    /// Whether an operator has cancelled the transaction.
+    is_cancelled: bool,
+    /// When the first lock of this round was requested.
+    first_requested_at: Option<Instant>,
+    /// While the transaction waits for a lock: the key and its holder, for an error message.
+    current_wait: Option<String>,
 }
 
 impl HeldLockState {
@@ -102,6 +113,7 @@ impl HeldLockState {
         let next = Self {
             releases: self.releases + 1,
             is_closed: self.is_closed,
+            is_cancelled: self.is_cancelled,
             ..Self::default()
         };
         std::mem::replace(self, next)
@@ -150,6 +162,7 @@ impl HeldLocks {
     ///
     /// `keys` must be sorted, and not empty. The only `Conflict` is a deadlock. Calls must not overlap.
     pub async fn acquire(&self, keys: &[Bytes], options: LockedReadOptions) -> Result<LockedRead> {
+        self.check_not_cancelled()?;
         let keys = self.keys_of_one_call(keys);
         let mut request = {
             let mut state = self.state.lock();
@@ -157,6 +170,7 @@ impl HeldLocks {
             let holds_others = state.keys.iter().any(|held| *held != keys[0]);
             if !state.is_closed {
                 state.keys.extend(keys.iter().cloned());
+                state.first_requested_at.get_or_insert_with(Instant::now);
             }
             v1::LockRequest {
                 holds_others,
@@ -186,14 +200,21 @@ impl HeldLocks {
 
         // Ask again for as long as the node says to wait. A release removes the keys, which ends the loop.
         while self.state.lock().keys.contains(&keys[0]) {
-            let reply = send(&self.connection, &request).await?;
+            let reply = match self.send(&self.connection, &request).await {
+                Ok(reply) => reply,
+                Err(error) if error.kind == ErrorKind::Unavailable => {
+                    return Err(self.wait_timeout().unwrap_or(error));
+                }
+                Err(error) => return Err(error),
+            };
             let blocked_key = key_at(reply.last_blocked)?;
-            self.state.lock().waited_for.extend(blocked_key.cloned());
+            self.record_wait(blocked_key, &reply);
             let at = match reply.state() {
                 State::Granted => Some(Timestamp(reply.at_ts)),
                 State::Provisional if options.allow_provisional => None,
                 State::Waiting => continue,
                 State::Deadlock => return Err(deadlock(blocked_key.unwrap_or(&keys[0]))),
+                State::Cancelled => return Err(cancelled()),
                 State::Provisional | State::Unspecified => return Err(unexpected_reply()),
             };
             if !(1..=keys.len()).contains(&reply.records.len()) {
@@ -217,6 +238,54 @@ impl HeldLocks {
         ))
     }
 
+    fn record_wait(&self, blocked_key: Option<&Bytes>, reply: &v1::LockReply) {
+        let mut state = self.state.lock();
+        state.waited_for.extend(blocked_key.cloned());
+        state.current_wait = None;
+        if let Some(key) = blocked_key
+            && !reply.holder.is_empty()
+        {
+            let key = convert::printable(key);
+            state.current_wait = Some(format!(
+                "the lock on key {key}, which is held by {}",
+                reply.holder
+            ));
+        }
+    }
+
+    /// Returns the error for a timeout, with the key and the holder, if the transaction is waiting for a lock.
+    pub fn wait_timeout(&self) -> Option<Error> {
+        let state = self.state.lock();
+        let lock = state.current_wait.as_ref()?;
+        Some(Error::unavailable(format!(
+            "the deadline passed during the wait for {lock}. Nothing was written: retry later, or see the holder with \
+             `kvorum locks`"
+        )))
+    }
+
+    /// Fails with `Denied` if a node has reported that the transaction was cancelled.
+    pub fn check_not_cancelled(&self) -> Result<()> {
+        if self.state.lock().is_cancelled {
+            return Err(cancelled());
+        }
+        Ok(())
+    }
+
+    /// Like [`check_not_cancelled`](Self::check_not_cancelled), but asks the nodes if the locks are old enough.
+    pub async fn check_before_commit(&self) -> Result<()> {
+        let first_requested_at = self.state.lock().first_requested_at;
+        if first_requested_at.is_some_and(|at| at.elapsed() >= CANCELLABLE_AFTER) {
+            Box::pin(self.renew()).await;
+        }
+        self.check_not_cancelled()
+    }
+
+    async fn renew(&self) {
+        let keys = self.state.lock().keys.clone();
+        // A renewal acquires nothing, so its round doesn't matter.
+        self.notify(&keys, Action::Renew, FIRST_ROUND).await;
+    }
+
     /// Returns those of the first keys that the map places in one shard. A key with a range needs a call of its own.
     fn keys_of_one_call<'k>(&self, keys: &'k [Bytes]) -> &'k [Bytes] {
         if self.ranges.contains_key(&keys[0]) {
@@ -234,6 +303,7 @@ impl HeldLocks {
     pub fn add_scanned(self: &Arc<Self>, keys: &[Bytes]) -> Result<()> {
         let mut state = self.state.lock();
         state.keys.extend(keys.iter().cloned());
+        state.first_requested_at.get_or_insert_with(Instant::now);
         let is_closed = state.is_closed;
         drop(state);
         if is_closed {
@@ -254,9 +324,7 @@ impl HeldLocks {
                 tokio::time::interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
             while locks.connection.deadline.until().is_ok() {
                 ticks.tick().await;
-                let keys = locks.state.lock().keys.clone();
-                // A renewal acquires nothing, so its round doesn't matter.
-                locks.notify(&keys, Action::Renew, FIRST_ROUND).await;
+                locks.renew().await;
             }
         };
         let mut state = self.state.lock();
@@ -322,7 +390,7 @@ impl HeldLocks {
         for key in keys {
             calls.push(async move {
                 let request = self.request(std::slice::from_ref(key), action, round);
-                if let Err(error) = send(connection, &request).await {
+                if let Err(error) = self.send(connection, &request).await {
                     tracing::debug!(?action, %error, "a request for a lock has failed; the lock may expire");
                 }
             });
@@ -337,26 +405,36 @@ impl HeldLocks {
             owner,
             action: action.into(),
             round,
+            label: self.connection.label(),
             ..v1::LockRequest::default()
         }
     }
+
+    async fn send(
+        &self,
+        connection: &Connection,
+        request: &v1::LockRequest,
+    ) -> Result<v1::LockReply> {
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Lock(v1::LockRequest {
+                header,
+                ..request.clone()
+            }))
+        };
+        let destination = Destination::Key(&request.keys[0]);
+        let reply = connection
+            .send_with(SendMode::LeaderRead, destination, &build)
+            .await?;
+        let reply = expect_reply!(reply, Reply::Lock)?;
+        self.state.lock().is_cancelled |= reply.state() == State::Cancelled;
+        Ok(reply)
+    }
 }
 
-async fn send(connection: &Connection, request: &v1::LockRequest) -> Result<v1::LockReply> {
-    let build = |header, _: &RequestTarget| {
-        Ok(Request::Lock(v1::LockRequest {
-            header,
-            ..request.clone()
-        }))
-    };
-    let reply = connection
-        .send_with(
-            SendMode::LeaderRead,
-            Destination::Key(&request.keys[0]),
-            &build,
-        )
-        .await?;
-    expect_reply!(reply, Reply::Lock)
+fn cancelled() -> Error {
+    Error::denied(
+        "the transaction was cancelled with `kvorum locks cancel`, and its locks were released. Nothing was written",
+    )
 }
 
 fn deadlock(key: &Bytes) -> Error {

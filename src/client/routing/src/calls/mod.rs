@@ -1,5 +1,6 @@
 //! The calls of a [`Connection`](crate::Connection), by topic. The public methods that wrap them document their errors.
 
+mod activity;
 mod backup;
 pub mod changes;
 pub mod ensure;

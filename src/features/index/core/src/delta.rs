@@ -24,7 +24,7 @@ use super::extract::{self, RowContribution};
 use super::layout::GroupValue;
 use super::text::TextChanges;
 use super::{FixedDecimal, IndexDefinition, IndexKind, RowError, RowErrorPolicy};
-use kvorum_types::{Error, Result};
+use kvorum_types::{Change, Error, Result, Timestamp};
 
 /// The change of an index that results from one changed user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -40,6 +40,34 @@ impl Delta {
     /// Returns the approximate size of the keys and values to write.
     pub fn size_bytes(&self) -> usize {
         self.change.size_bytes()
+    }
+}
+
+/// The commit timestamps of a row before and after a change, as reads report them. The default suits only indexes without
+/// the field `commit-ts`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RowTimestamps {
+    /// Zero if the row didn't exist.
+    pub before: Timestamp,
+    /// For a restored row, its original timestamp.
+    pub after: Timestamp,
+}
+
+impl RowTimestamps {
+    /// Returns the timestamps of a row that is only indexed, and not changed.
+    pub fn unchanged(commit_ts: Timestamp) -> Self {
+        Self {
+            before: commit_ts,
+            after: commit_ts,
+        }
+    }
+
+    /// Returns the timestamps of a change of the transaction at `commit_ts`.
+    pub fn of(change: &Change, commit_ts: Timestamp) -> Self {
+        Self {
+            before: change.replaced.map(|old| old.commit_ts).unwrap_or_default(),
+            after: change.original_ts.unwrap_or(commit_ts),
+        }
     }
 }
 
@@ -152,13 +180,14 @@ impl CombinedDeltas {
         key: &[u8],
         before: Option<&[u8]>,
         after: Option<&[u8]>,
+        timestamps: RowTimestamps,
     ) -> Result<Delta, RowError> {
-        let contribution = |value: Option<&[u8]>| match value {
-            Some(value) => extract::contribution(definition, key, value),
+        let contribution = |value: Option<&[u8]>, commit_ts| match value {
+            Some(value) => extract::contribution(definition, key, value, commit_ts),
             None => (RowContribution::Nothing, None),
         };
         let mut delta = Delta::default();
-        (delta.change.after, delta.rejected) = match contribution(after) {
+        (delta.change.after, delta.rejected) = match contribution(after, timestamps.after) {
             (_, Some(error)) if definition.spec().on_error == RowErrorPolicy::Halt => {
                 return Err(error);
             }
@@ -170,7 +199,7 @@ impl CombinedDeltas {
         if self.rows.contains_key(key) {
             return Ok(delta);
         }
-        let (before, error) = contribution(before);
+        let (before, error) = contribution(before, timestamps.before);
         delta.rejected_before = error.is_some();
         match before {
             // The change doesn't affect the index, so the delta is empty.
@@ -342,7 +371,7 @@ fn changed_entries(
     writes
 }
 
-/// Computes the whole index from all user rows, given as pairs of a user key and a value. Returns the index
+/// Computes the whole index from all user rows, each given as its user key, value and commit timestamp. Returns the index
 /// rows by their internal keys. Updating an index with deltas must lead to the same index rows, after
 /// [`normalise_dump`](crate::normalise_dump).
 ///
@@ -351,7 +380,7 @@ fn changed_entries(
 /// `Invalid` if a row can't be indexed and the index's policy is to halt. `Corrupt` if a sum overflows.
 pub fn from_scan<'r>(
     definition: &IndexDefinition,
-    rows: impl IntoIterator<Item = (&'r [u8], &'r [u8])>,
+    rows: impl IntoIterator<Item = (&'r [u8], &'r [u8], Timestamp)>,
 ) -> Result<BTreeMap<Bytes, Bytes>> {
     let mut index = BTreeMap::new();
     let mut groups: BTreeMap<Bytes, GroupValue> = BTreeMap::new();
@@ -361,8 +390,8 @@ pub fn from_scan<'r>(
             definition.name()
         ))
     };
-    for (user_key, value) in rows {
-        let row = match extract::contribution(definition, user_key, value) {
+    for (user_key, value, commit_ts) in rows {
+        let row = match extract::contribution(definition, user_key, value, commit_ts) {
             (_, Some(error)) if definition.spec().on_error == RowErrorPolicy::Halt => {
                 return Err(error.into());
             }

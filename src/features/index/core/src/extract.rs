@@ -30,6 +30,7 @@ use super::{
     unsuitable,
 };
 use kvorum_definitions::index::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
+use kvorum_types::Timestamp;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, INDEX_HEADER_BYTES};
 
 /// A row with more keys that are too long is left out entirely. This limits the work for a large field next to a list.
@@ -90,11 +91,13 @@ pub(super) fn contribution(
     definition: &IndexDefinition,
     key: &[u8],
     value: &[u8],
+    commit_ts: Timestamp,
 ) -> (RowContribution, Option<RowError>) {
     let left_out = (RowContribution::Nothing, None);
-    let Some(row) = UserRow::new(definition, key, value) else {
+    let Some(mut row) = UserRow::new(definition, key, value) else {
         return left_out;
     };
+    row.fields.commit_ts = Some(commit_ts);
     // Each row that a unique index would reject as a write must have a dead letter.
     let selection = match definition.spec().kind {
         IndexKind::Unique => row.is_strictly_selected(),

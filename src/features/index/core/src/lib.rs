@@ -46,11 +46,13 @@ mod members;
 mod page_token;
 mod parse;
 mod plan;
+mod position;
 mod projection;
 mod query;
 mod ranges;
 mod reader;
 mod row;
+mod tenant;
 mod text;
 mod unique;
 mod unsuitable;
@@ -61,7 +63,7 @@ mod tests;
 pub use checkpoint::{
     DeadLetter, IndexCheckpoint, IndexState, checkpoint_key, dead_letter_range, definition_key,
 };
-pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
+pub use delta::{CombinedDeltas, Delta, GroupChange, RowTimestamps, from_scan};
 pub use fixed_decimal::FixedDecimal;
 pub use gap::{ALLOW_INCOMPLETE, GapReader, gap_range};
 pub use items::{EntryItem, GroupItem, ResultItem};
@@ -72,6 +74,7 @@ pub use projection::ProjectionBatch;
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{IndexReader, ScanAction};
 pub use row::RowError;
+pub use tenant::tenant_keys;
 pub use text::{
     Ranking, SearchHit, SearchReader, manifest_key, normalise_dump, text_format,
     text_format_mismatch,

@@ -7,6 +7,7 @@ use super::json::{JsonDocument, looks_structured, unsuitable};
 use super::members::JsonMembers;
 use super::{Datum, FieldPath, FieldSource, Number};
 use kvorum_definitions::index::limits::MAX_INDEX_LIST_ELEMENTS;
+use kvorum_types::Timestamp;
 use kvorum_types::json::JsonValue;
 use kvorum_types::tuple::{self, Element};
 
@@ -22,6 +23,8 @@ pub(super) struct RowFields<'r> {
     /// The part of the key after the index's prefix.
     key_suffix: &'r [u8],
     value: &'r [u8],
+    /// Needed only for the fields in `on` of a `value` index.
+    pub commit_ts: Option<Timestamp>,
     /// The members of the top-level object, or `None` if the fast scan can't handle the value.
     members: OnceCell<Option<JsonMembers<'r>>>,
     /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
@@ -33,6 +36,7 @@ impl<'r> RowFields<'r> {
         Self {
             key_suffix,
             value,
+            commit_ts: None,
             members: OnceCell::new(),
             document: OnceCell::new(),
         }
@@ -44,6 +48,10 @@ impl<'r> RowFields<'r> {
             FieldSource::KeyPart { part, separator } => self.key_part(*part, *separator),
             FieldSource::KeyElement(position) => return self.find_element(*position),
             FieldSource::Key => Some(self.key_suffix),
+            FieldSource::CommitTs => {
+                let commit_ts = self.commit_ts.expect("only entries have this field");
+                return Ok(Number::parse(&commit_ts.0.to_string()).map(Datum::Number));
+            }
         };
         let Some(part) = part else {
             return Ok(None);
@@ -73,6 +81,7 @@ impl<'r> RowFields<'r> {
             FieldSource::KeyElement(_) if tuple::decode(self.key_suffix).is_err() => absent(),
             FieldSource::KeyElement(_) => Datum::UNKNOWN,
             FieldSource::Key => lossy(self.key_suffix),
+            FieldSource::CommitTs => absent(),
         }
     }
 

@@ -34,6 +34,7 @@ impl Query {
             duplicates: text.duplicates,
             limit,
             page_token: text.page_token.clone(),
+            after: text.after.clone(),
             with_rows: text.with_rows,
         })
     }

@@ -56,6 +56,8 @@ pub struct QueryPlan {
     pub(super) key_filter: FilterExpr,
     /// The parts of the filter that all rows in `ranges` meet.
     pub(super) served: Vec<FilterExpr>,
+    /// The values of the leading key fields that are the same in all of `ranges`.
+    pub(super) fixed_values: Vec<Datum>,
     pub(super) grouping: Option<Grouping>,
     /// If set, a [`SearchReader`](super::SearchReader) executes the plan.
     pub(super) search: Option<SearchPlan>,
@@ -67,6 +69,8 @@ pub struct QueryPlan {
     pub(super) snapshot: Option<(Timestamp, Timestamp)>,
     /// The bound in the page token. `None` for the first page, and for a search.
     pub(super) resumed_at: Option<Bytes>,
+    /// The [position](super::position) after which the first page begins.
+    pub(super) after: Option<Bytes>,
     pub(super) with_rows: bool,
     /// Whether rows with unsuitable values may be missing from the results, or lack these values.
     allows_incomplete: bool,
@@ -131,12 +135,14 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         grouping.skips = grouping.aggregates == [first_found(direction)];
     }
 
+    let fixed_values = ranges::fixed_values(definition, &key_filter, &range_plan.ranges);
     let mut plan = QueryPlan {
         definition: definition.clone(),
         header,
         ranges: range_plan.ranges.into(),
         direction,
         served: range_plan.served,
+        fixed_values,
         filter,
         key_filter,
         grouping,
@@ -145,11 +151,15 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         digest: query_digest(query),
         snapshot: None,
         resumed_at: None,
+        after: query.after.clone(),
         with_rows: query.with_rows,
         allows_incomplete: false,
     };
     if direction == Direction::Reverse {
         plan.ranges.make_contiguous().reverse();
+    }
+    if let Some(position) = &query.after {
+        plan.continue_after(position)?;
     }
     if let Some(token) = &query.page_token {
         plan.resume(PageToken::decode(token, definition, plan.digest)?);

@@ -55,10 +55,12 @@ use super::checkpoint::{
     DeadLetter, IndexCheckpoint, IndexState, checkpoint_key, dead_letter_range,
 };
 use super::expiries::{self, ExpiryChanges};
-use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErrorPolicy};
+use super::{
+    CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErrorPolicy, RowTimestamps,
+};
 use kvorum_types::codec;
 use kvorum_types::{
-    BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite, key_after,
+    BeforeImage, Change, Error, Expiry, KeyRange, Record, Result, Timestamp, TxnWrite, key_after,
 };
 
 /// The number of index rows that a batch writes, and their size.
@@ -196,10 +198,13 @@ impl ProjectionBatch {
     }
 
     /// Adds a row of the initial scan, read at the timestamp `at`.
-    pub fn add_row(&mut self, key: &Bytes, value: &Bytes, expiry: Expiry, at: Timestamp) {
+    pub fn add_row(&mut self, key: &Bytes, record: &Record, at: Timestamp) {
         // The row is new to the index, so it has no previous value or expiry.
-        self.stage_values(key, None, Some(value));
-        self.staged.expiries.replace(key, Expiry::Never, expiry);
+        let timestamps = RowTimestamps::unchanged(record.commit_ts);
+        self.stage_values(key, None, Some(&record.value), timestamps);
+        self.staged
+            .expiries
+            .replace(key, Expiry::Never, record.expiry);
         self.halt_if_staged_row_fails(NO_TRANSACTION);
         if self.is_halted() {
             return;
@@ -217,7 +222,7 @@ impl ProjectionBatch {
     /// # Errors
     ///
     /// `Invalid` if a change lacks the row's previous value. All staged changes are then discarded.
-    pub fn stage_until_full(&mut self, changes: &[Change]) -> Result<()> {
+    pub fn stage_until_full(&mut self, changes: &[Change], commit_ts: Timestamp) -> Result<()> {
         for change in changes {
             if !self.has_capacity() || self.needs_to_grow() {
                 break;
@@ -229,7 +234,8 @@ impl ProjectionBatch {
                     return Err(error);
                 }
             };
-            self.stage_values(&change.key, before, change.value.as_deref());
+            let timestamps = RowTimestamps::of(change, commit_ts);
+            self.stage_values(&change.key, before, change.value.as_deref(), timestamps);
 
             let old_expiry = change.replaced.map_or(Expiry::Never, |old| old.expiry);
             let new_expiry = if change.value.is_some() {
@@ -291,7 +297,7 @@ impl ProjectionBatch {
 
     /// Checks whether a change that didn't fit into the first part of its transaction halts the index. An index must not
     /// halt between two parts, so call this for all such changes before [`add_staged_part`](Self::add_staged_part).
-    pub fn check_later_change(&mut self, change: &Change) {
+    pub fn check_later_change(&mut self, change: &Change, commit_ts: Timestamp) {
         // If a part has been written, the batch that wrote the first one has already checked all changes.
         if self.is_partial() {
             return;
@@ -306,14 +312,12 @@ impl ProjectionBatch {
         }
 
         // Only a row's new value can halt the index, so its previous value isn't needed.
-        let delta = self.delta_of_insertion(&change.key, change.value.as_deref());
+        let after = change.value.as_deref();
+        let timestamps = RowTimestamps::of(change, commit_ts);
+        let delta = self
+            .combined
+            .delta(&self.definition, &change.key, None, after, timestamps);
         self.staged.halted_by = delta.err();
-    }
-
-    /// Returns the delta that gives a row the value `value`, as if the row had not been in the index before.
-    fn delta_of_insertion(&self, key: &[u8], value: Option<&[u8]>) -> Result<Delta, RowError> {
-        let before = None;
-        self.combined.delta(&self.definition, key, before, value)
     }
 
     /// Adds the staged changes to an [empty](Self::is_empty) batch, as a part of the transaction at `commit_ts`. The next
@@ -358,10 +362,11 @@ impl ProjectionBatch {
         self.checkpoint.cursor = cursor;
     }
 
-    /// Indexes a row that has a dead letter again. `value` is the row's value at the watermark. If the row can be indexed
+    /// Indexes a row that has a dead letter again. `record` is the row at the watermark. If the row can be indexed
     /// or no longer exists, the dead letter is deleted. Pass the rows in key order.
-    pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        let after = value.map(|value| &value[..]);
+    pub fn retry_dead_letter(&mut self, key: &Bytes, record: Option<&Record>) {
+        let after = record.map(|record| &record.value[..]);
+        let commit_ts = record.map(|record| record.commit_ts).unwrap_or_default();
         let mut before = after;
         if let Some(from) = &mut self.checkpoint.bare_letters_from
             && *key >= *from
@@ -372,7 +377,13 @@ impl ProjectionBatch {
         let lenient = self.definition.with_dead_letters();
         let delta = self
             .combined
-            .delta(&lenient, key, before, after)
+            .delta(
+                &lenient,
+                key,
+                before,
+                after,
+                RowTimestamps::unchanged(commit_ts),
+            )
             .expect("with dead letters, no row halts an index");
         if delta.rejected.is_none() {
             let had_letter = true;
@@ -538,11 +549,17 @@ impl ProjectionBatch {
     }
 
     /// Stages the change of a row's value, or the error with which it halts the index.
-    fn stage_values(&mut self, key: &Bytes, before: Option<&[u8]>, after: Option<&[u8]>) {
+    fn stage_values(
+        &mut self,
+        key: &Bytes,
+        before: Option<&[u8]>,
+        after: Option<&[u8]>,
+        timestamps: RowTimestamps,
+    ) {
         if self.is_halted() || self.staged.halted_by.is_some() {
             return;
         }
-        match self.delta_of(key, before, after) {
+        match self.delta_of(key, before, after, timestamps) {
             Ok(delta) => {
                 self.staged.size_bytes += key.len() + delta.size_bytes();
                 self.staged.max_writes += delta.change.max_writes();
@@ -558,6 +575,7 @@ impl ProjectionBatch {
         key: &Bytes,
         before: Option<&[u8]>,
         after: Option<&[u8]>,
+        timestamps: RowTimestamps,
     ) -> Result<Delta, RowError> {
         // A provided delta was computed without knowledge of this batch. So it is only valid if the batch has no earlier
         // change of the row.
@@ -569,9 +587,12 @@ impl ProjectionBatch {
         // A row that a user has decided to skip becomes a dead letter, instead of halting the index again.
         if self.checkpoint.skip_keys.contains(key) {
             let lenient = self.definition.with_dead_letters();
-            return self.combined.delta(&lenient, key, before, after);
+            return self
+                .combined
+                .delta(&lenient, key, before, after, timestamps);
         }
-        self.combined.delta(&self.definition, key, before, after)
+        self.combined
+            .delta(&self.definition, key, before, after, timestamps)
     }
 
     /// Halts the index before the transaction at `commit_ts` if one of the staged rows requires it. If the index is

@@ -46,6 +46,8 @@ pub struct QueryText<'t> {
     pub limit: Option<usize>,
     /// The token of the previous page.
     pub page_token: Option<Bytes>,
+    /// The position after which to continue, from [`IndexReader::position`](super::IndexReader::position).
+    pub after: Option<Bytes>,
     /// Whether to return the user rows as well.
     pub with_rows: bool,
 }
@@ -80,6 +82,8 @@ pub struct Query {
     pub limit: usize,
     /// The token of the previous page, from [`IndexReader::page_token`](super::IndexReader::page_token).
     pub page_token: Option<Bytes>,
+    /// The position after which to continue, from [`IndexReader::position`](super::IndexReader::position).
+    pub after: Option<Bytes>,
     /// Whether the caller also reads the user rows. Only affects the description of the plan.
     pub with_rows: bool,
 }

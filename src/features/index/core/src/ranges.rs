@@ -24,6 +24,7 @@ use super::{
     type_range,
 };
 use kvorum_definitions::index::limits::MAX_QUERY_RANGES;
+use kvorum_types::codec::keyspace::INDEX_ENTRY;
 use kvorum_types::limits::MAX_KEY_BYTES;
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
 
@@ -96,6 +97,38 @@ pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Resu
         served: Vec::new(),
         fixed,
     })
+}
+
+/// Returns the values that `filter` requires for the leading key fields, as far as all of `ranges` begin with them. A filter
+/// with too many terms can have wider ranges.
+pub(super) fn fixed_values(
+    definition: &super::IndexDefinition,
+    filter: &FilterExpr,
+    ranges: &[KeyRange],
+) -> Vec<Datum> {
+    let required = required_conditions(filter);
+    let header = super::layout::header(definition);
+    let mut values = Vec::new();
+    for field in definition.entry_columns() {
+        let only_value = required
+            .iter()
+            .find_map(|condition| match &condition.predicate {
+                Predicate::In(values) if condition.field == field.name && !condition.is_negated => {
+                    values.iter().exactly_one().ok()
+                }
+                _ => None,
+            });
+        let Some(value) = only_value else { break };
+        values.push(value.clone());
+
+        let entry_key = super::layout::encode_key(definition, INDEX_ENTRY, &values, b"");
+        let keys = KeyRange::prefix([&header[..], &entry_key[header.len()..]].concat());
+        if !ranges.iter().all(|range| keys.covers(range)) {
+            values.pop();
+            break;
+        }
+    }
+    values
 }
 
 /// Returns the conditions that are not inside an `or`.

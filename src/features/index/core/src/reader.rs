@@ -62,6 +62,8 @@ pub struct IndexReader {
     resume_at: Option<Bytes>,
     /// Whether the reader continues after a full page, until it sees that another result may follow.
     is_looking_ahead: bool,
+    /// The position after the last entry of this page, including those that the filter has rejected.
+    position: Option<Bytes>,
 }
 
 /// Aggregates the group that is being read. The group is complete when a row of another group follows, or
@@ -90,6 +92,7 @@ impl IndexReader {
             item_count: 0,
             resume_at: None,
             is_looking_ahead: false,
+            position: None,
         };
         let next = reader.next_scan();
         (reader, next)
@@ -300,6 +303,16 @@ impl IndexReader {
         Some(token.encode(&self.plan.definition, self.plan.digest))
     }
 
+    /// Returns the [position](super::position) after this page, if the results are rows in commit order. A further page
+    /// that has read nothing has none, because that of the previous page still applies.
+    pub fn position(&self) -> Option<Bytes> {
+        self.plan.commit_order_column()?;
+        if self.position.is_some() || self.plan.snapshot.is_some() {
+            return self.position.clone();
+        }
+        Some(self.plan.after.clone().unwrap_or(super::position::START))
+    }
+
     fn is_done(&self) -> bool {
         self.resume_at.is_some() && !self.is_looking_ahead
     }
@@ -311,6 +324,9 @@ impl IndexReader {
 
     /// Adds an entry to the results if it meets the filter.
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
+        if self.resume_at.is_none() {
+            self.position = self.plan.position_after(key, row);
+        }
         let covering = layout::read_entry_value(&self.plan.definition, value)?;
         // A user row with a list has several entries, but must be returned only once.
         if !self.plan.is_first_entry(&row.fields, &covering) {

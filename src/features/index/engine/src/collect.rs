@@ -158,10 +158,9 @@ impl BatchCollector<'_> {
                     CursorState::Scanning { at, .. } => *at,
                     CursorState::Streaming { after } => *after,
                 };
-                let value = &row.record.value;
                 self.store
-                    .parse(value.len(), || {
-                        batch.add_row(&row.key, value, row.record.expiry, at)
+                    .parse(row.record.value.len(), || {
+                        batch.add_row(&row.key, &row.record, at)
                     })
                     .await;
                 self.let_grow(batch).await;
@@ -173,7 +172,7 @@ impl BatchCollector<'_> {
                     .iter()
                     .any(|change| change.before == BeforeImage::TooLarge);
                 if changes.size_bytes() <= MAX_INLINE_BYTES && !lacks_values {
-                    batch.stage_until_full(unstaged(batch, changes))?;
+                    batch.stage_until_full(unstaged(batch, changes), changes.commit_ts)?;
                     self.let_grow(batch).await;
                 }
                 if !unstaged(batch, changes).is_empty() {
@@ -199,7 +198,9 @@ impl BatchCollector<'_> {
                 .await?;
             let size_bytes: usize = loaded.iter().map(Change::size_bytes).sum();
             self.store
-                .parse(size_bytes, || batch.stage_until_full(&loaded))
+                .parse(size_bytes, || {
+                    batch.stage_until_full(&loaded, changes.commit_ts)
+                })
                 .await?;
             drop(loaded);
             self.let_grow(batch).await;
@@ -219,7 +220,7 @@ impl BatchCollector<'_> {
         let is_first_part = !batch.is_partial();
         if is_first_part {
             for change in rest {
-                let check = || batch.check_later_change(change);
+                let check = || batch.check_later_change(change, changes.commit_ts);
                 self.store.parse(change.size_bytes(), check).await;
                 tokio::task::coop::consume_budget().await;
             }

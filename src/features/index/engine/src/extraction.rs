@@ -26,7 +26,7 @@ use crate::feed::event_bytes;
 use crate::store::IndexStore;
 use crate::stream::ProjectorStream;
 use kvorum_client::{ChangeEvent, Delivery};
-use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, text_format};
+use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, RowTimestamps, text_format};
 use kvorum_memory::ComputeLimiter;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
@@ -78,8 +78,14 @@ fn compute(definition: &IndexDefinition, events: Vec<EventRows>) -> Vec<EventDel
     'events: for (rows, deltas) in events.into_iter().zip(&mut all) {
         for (key, before, after) in rows {
             // Only the projector knows whether such a row halts the index or is skipped.
-            let Ok(delta) = empty.delta(definition, &key, before.as_deref(), after.as_deref())
-            else {
+            let timestamps = RowTimestamps::default();
+            let Ok(delta) = empty.delta(
+                definition,
+                &key,
+                before.as_deref(),
+                after.as_deref(),
+                timestamps,
+            ) else {
                 continue;
             };
             size_bytes += size_of::<Delta>() + key.len() + delta.size_bytes();
@@ -150,7 +156,8 @@ impl DistributedExtraction {
 
     /// Updates the helpers after splits, merges and changes of leaders.
     pub(super) async fn find_helpers(&mut self) -> Result<()> {
-        if Instant::now() >= self.paused_until {
+        // Helpers receive only the values of rows.
+        if Instant::now() >= self.paused_until && !self.definition.spec().has_commit_ts() {
             self.helpers = self
                 .store
                 .other_leaders(self.definition.version_id())

@@ -155,6 +155,7 @@ impl Feature for IndexFeature {
                 Request::IndexCatalogue(v1::IndexCatalogueRequest {
                     what: Some(what), ..
                 }) => {
+                    self.check_version(&what)?;
                     let system = self.node.rows.system()?;
                     let catalogue = IndexCatalogue(self.node.rows.records(&system, deadline));
                     catalogue.serve(what).await.map(Reply::IndexCatalogue)
@@ -163,9 +164,12 @@ impl Feature for IndexFeature {
                     id,
                     version,
                     what: Some(what),
+                    tenant,
                     ..
                 }) => {
-                    let what = self.handle_version((id, version), what, deadline).await?;
+                    let what = self
+                        .handle_version((id, version), what, tenant, deadline)
+                        .await?;
                     Ok(Reply::IndexVersion(v1::IndexVersionReply {
                         what: Some(what),
                     }))
@@ -193,11 +197,30 @@ impl Feature for IndexFeature {
 }
 
 impl IndexFeature {
+    /// Checks that all nodes can read the definition in a request.
+    fn check_version(&self, what: &v1::index_catalogue_request::What) -> Result<()> {
+        use v1::index_catalogue_request::What;
+        if let What::Create(spec)
+        | What::Rebuild(v1::RebuildIndex {
+            spec: Some(spec), ..
+        }) = what
+            && kvorum_protocol::convert::index_spec_from_proto(spec.clone())?.has_commit_ts()
+        {
+            let needed = kvorum_types::ClusterVersion::COMMIT_ORDER;
+            return self
+                .node
+                .member
+                .check_version(needed, "the field commit-ts");
+        }
+        Ok(())
+    }
+
     /// Any replica of the version's first shard can serve queries, lookups and dumps. All other requests need its leader.
     async fn handle_version(
         &self,
         id: IndexVersionId,
         what: index_version_request::What,
+        tenant: Option<v1::TenantScope>,
         deadline: Instant,
     ) -> Result<index_version_reply::What> {
         use index_version_reply::What as Reply;
@@ -213,11 +236,16 @@ impl IndexFeature {
             store: &self.store,
             id,
             deadline,
+            is_for_tenant: tenant.is_some(),
         };
         Ok(match what {
             What::Query(request) => {
                 let mut page = reader.query(request).await?;
                 self.check_not_offline(id, Timestamp(page.read_ts))?;
+                if let Some(scope) = tenant {
+                    let client = self.node.client_until(deadline).await?;
+                    Box::pin(crate::tenant::restrict(&client, scope, &mut page)).await?;
+                }
                 page.load = guard.load();
                 page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
                 Reply::Page(page)
@@ -233,9 +261,13 @@ impl IndexFeature {
                 Reply::Lookup(result)
             }
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
-            What::ReachTs(ts) => Reply::Reached(self.reach(id, Timestamp(ts), deadline).await?),
+            What::ReachTs(ts) => {
+                let reached = self.reach(id, Timestamp(ts), deadline).await;
+                Reply::Reached(reached.map_err(|error| reader.visible(error))?)
+            }
             What::ReachLatest(_) => {
-                Reply::Reached(self.reach(id, self.store.now().await?, deadline).await?)
+                let reached = self.reach(id, self.store.now().await?, deadline).await;
+                Reply::Reached(reached.map_err(|error| reader.visible(error))?)
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
@@ -321,6 +353,7 @@ impl IndexFeature {
             .map(|(shard, _)| shard.id.0)
             .collect();
         let reader = VersionReader {
+            is_for_tenant: false,
             store: &self.store,
             id,
             deadline,

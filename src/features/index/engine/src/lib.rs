@@ -44,6 +44,7 @@ mod search;
 mod service;
 mod store;
 mod stream;
+mod tenant;
 mod turns;
 mod unique;
 mod wire;

@@ -7,18 +7,18 @@ use parking_lot::Mutex;
 
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
-use kvorum_index_core::{IndexKind, IndexVersionId};
+use kvorum_index_core::{IndexDefinition, IndexKind, IndexVersionId};
 use kvorum_member::access::{RequestAuthorizer, lacks};
 use kvorum_member::internal_client::InternalClient;
-use kvorum_protocol::convert::indexed_keys;
+use kvorum_protocol::convert::{index_spec_from_proto, indexed_keys};
 use kvorum_protocol::v1;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// Finds the name of an index by its id, because grants refer to names. It reads with the permissions of the node.
 pub struct NameLookup {
     client: Arc<InternalClient>,
-    /// The name and the covered keys of each index version, by id and version. They never change.
-    indexes: Mutex<HashMap<IndexVersionId, (String, KeyRange)>>,
+    /// The definition of each index version, by id and version. They never change.
+    indexes: Mutex<HashMap<IndexVersionId, IndexDefinition>>,
 }
 
 impl NameLookup {
@@ -29,8 +29,8 @@ impl NameLookup {
         }
     }
 
-    /// Returns the name of an index, and the keys that this version of it covers.
-    pub async fn index(&self, version: IndexVersionId) -> Result<(String, KeyRange)> {
+    /// Returns the definition of an index version, with its name and keys.
+    pub async fn index(&self, version: IndexVersionId) -> Result<IndexDefinition> {
         if let Some(found) = self.indexes.lock().get(&version) {
             return Ok(found.clone());
         }
@@ -40,8 +40,9 @@ impl NameLookup {
         let client = self.client.get().await?.including_offline();
         for index in client.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
-                let keys = indexed_keys(&version.spec.unwrap_or_default());
-                all.insert((index.id, version.number), (index.name.clone(), keys));
+                let spec = index_spec_from_proto(version.spec.unwrap_or_default())?;
+                let definition = IndexDefinition::new(index.id, version.number, spec)?;
+                all.insert(definition.version_id(), definition);
             }
         }
         let found = all.get(&version).cloned();
@@ -93,11 +94,12 @@ pub fn index_catalogue(
     }
 }
 
-/// An index contains keys and parts of their values, so the user must also be allowed to read these keys.
+/// An index contains keys and parts of their values, so the user must also be allowed to read these keys. A
+/// [tenant](crate::tenant) can only query its own rows, and wait for the index.
 pub async fn index_version(
     check: RequestAuthorizer<'_>,
     lookup: &NameLookup,
-    request: &v1::IndexVersionRequest,
+    request: &mut v1::IndexVersionRequest,
 ) -> Result<()> {
     use v1::index_version_request::What;
     let level = match request.what {
@@ -112,7 +114,22 @@ pub async fn index_version(
         ) => Read,
         Some(What::Resume(_) | What::Replay(_)) | None => Admin,
     };
-    check_version(check, lookup, level, (request.id, request.version)).await
+    let definition = check_name(check, lookup, level, (request.id, request.version)).await?;
+    let keys = definition.spec().keys();
+    request.tenant = None;
+    let Err(denied) = check.range(Read, &keys) else {
+        return Ok(());
+    };
+    let mut readable = check.user.permissions.readable().iter();
+    if !readable.any(|range| range.intersect(&keys).is_some()) {
+        return Err(denied);
+    }
+    request.tenant = Some(match &request.what {
+        Some(What::Query(query)) => crate::tenant::confine(check, &definition, query)?,
+        Some(What::ReachTs(_) | What::ReachLatest(_)) => v1::TenantScope::default(),
+        _ => return Err(denied),
+    });
+    Ok(())
 }
 
 /// A commit can depend on lookups in unique indexes that have found no row. It needs the permissions for these lookups.
@@ -122,28 +139,29 @@ pub async fn commit(
     commit: &v1::CommitRequest,
 ) -> Result<()> {
     for value in &commit.absent_values {
-        check_version(check, lookup, Read, (value.index_id, value.version)).await?;
+        let definition = check_name(check, lookup, Read, (value.index_id, value.version)).await?;
+        check.range(Read, &definition.spec().keys())?;
     }
     Ok(())
 }
 
-/// Checks that the user has `level` for an index version, and may read the keys that it covers.
-async fn check_version(
+/// Checks that the user has `level` for an index version, and returns its definition.
+async fn check_name(
     check: RequestAuthorizer<'_>,
     lookup: &NameLookup,
     level: AccessLevel,
     id: IndexVersionId,
-) -> Result<()> {
+) -> Result<IndexDefinition> {
     check.any_in(level, GrantScope::Index)?;
-    let (name, keys) = lookup.index(id).await?;
+    let definition = lookup.index(id).await?;
     // The request has only the id, so the error must not reveal the name.
     if !check
         .user
         .permissions
-        .allows(level, GrantScope::Index, &name)
+        .allows(level, GrantScope::Index, definition.name())
     {
         let what = format!("the index with the id {}", id.0);
         return Err(lacks(check.user, level, &what));
     }
-    check.range(Read, &keys)
+    Ok(definition)
 }

@@ -114,6 +114,7 @@ impl Projectors {
                 store: &self.store,
                 id,
                 deadline,
+                is_for_tenant: false,
             }
             .stored_checkpoint(ReadAt::Latest)
             .await?;

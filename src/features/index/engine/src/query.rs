@@ -42,9 +42,19 @@ pub struct VersionReader<'a> {
     pub store: &'a IndexStore,
     pub id: IndexVersionId,
     pub deadline: Instant,
+    /// Whether the user may read only some of the index's rows.
+    pub is_for_tenant: bool,
 }
 
 impl VersionReader<'_> {
+    /// Returns an error about the whole index in the form in which the user may see it.
+    pub fn visible(&self, error: Error) -> Error {
+        if self.is_for_tenant {
+            return crate::tenant::without_rows(error);
+        }
+        error
+    }
+
     /// Answers a query.
     ///
     /// # Errors
@@ -91,7 +101,7 @@ impl VersionReader<'_> {
         if request.allow_incomplete {
             plan.allow_incomplete();
         } else {
-            check_current(definition.name(), &checkpoint)?;
+            check_current(definition.name(), &checkpoint).map_err(|error| self.visible(error))?;
         }
         let has_gaps = checkpoint.dead_letters > 0 && !request.allow_incomplete;
         let checked_plan = has_gaps.then(|| plan.clone());
@@ -121,7 +131,8 @@ impl VersionReader<'_> {
             // A row that can't be indexed may be a further result. The next page then reports it.
             drops_token = drops_token && self.check_gaps(&plan, None, read_ts).await.is_ok();
             if !drops_token {
-                self.check_gaps(&plan, token, read_ts).await?;
+                let checked = self.check_gaps(&plan, token, read_ts).await;
+                checked.map_err(|error| self.visible(error))?;
             }
         }
         if drops_token {
@@ -372,7 +383,8 @@ impl VersionReader<'_> {
             // Let other tasks run.
             tokio::task::yield_now().await;
         }
-        let page = results.into_page(reader.page_token(read_ts, watermark));
+        let mut page = results.into_page(reader.page_token(read_ts, watermark));
+        page.position = reader.position().unwrap_or_default();
         Ok((page, reader.is_last_page()))
     }
 }
@@ -457,7 +469,7 @@ impl PageResults {
     }
 }
 
-fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
+pub fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
     QueryText {
         search: &request.search,
         weights: &request.weights,
@@ -469,6 +481,7 @@ fn query_text(request: &v1::IndexQuery) -> QueryText<'_> {
         duplicates: request.duplicates,
         limit: (request.limit > 0).then_some(request.limit as usize),
         page_token: (!request.page_token.is_empty()).then(|| request.page_token.clone()),
+        after: (!request.after.is_empty()).then(|| request.after.clone()),
         with_rows: request.with_rows,
     }
 }

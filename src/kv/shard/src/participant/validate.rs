@@ -26,14 +26,16 @@ use super::lock::{self, Access};
 use super::lock_row::StagedMetadata;
 use crate::budget::Interruption;
 use crate::context::CommandContext;
-use crate::counter::{lifetime, stored_sum};
+use crate::counter::{lifetime, stored_sum, stored_value};
 use crate::expiry::{after_start, of_row};
 use crate::range_validation::{ValidationProgress, validate_rows};
 use crate::single;
 use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::counter;
-use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite};
+use kvorum_types::counter::{self, CounterBounds};
+use kvorum_types::{
+    AbortReason, Condition, Expect, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite,
+};
 
 /// A validated write, with the value that the commit will store.
 pub struct StagedWrite {
@@ -231,6 +233,18 @@ fn stage_writes(
         let row = context.current(key)?;
         depend_on(row.as_ref());
         let existing = context.existing(row.as_ref())?;
+        // Another attempt would find the same counter, so this is not a conflict.
+        if let Expect::Counter { min, max } = *expect {
+            let bounds = CounterBounds { min, max };
+            let checked = bounds.check(key, stored_value(existing), delta_of(part, key));
+            if let Err(refusal) = checked
+                && !bugs::on(Bug::CounterBoundIgnored)
+            {
+                let reason = AbortReason::Counter(Box::new(refusal));
+                return Ok(ValidationResult::Aborted(reason));
+            }
+            continue;
+        }
         let is_met = single::matches(context.view(), key, existing, expect)?;
         if !is_met && !bugs::on(Bug::LockingReadTrusted) {
             let commit_ts = row.map_or(context.timestamp, |row| row.version.commit_ts);
@@ -267,4 +281,13 @@ fn stage_writes(
         });
     }
     Ok(ValidationResult::Valid { staged, expires_at })
+}
+
+/// Returns the number that a transaction adds to a key.
+fn delta_of(part: &TxnPart, key: &Bytes) -> i64 {
+    let position = part.writes.binary_search_by_key(&key, TxnWrite::key);
+    match position.map(|position| &part.writes[position]) {
+        Ok(TxnWrite::Add { delta, .. }) => *delta,
+        _ => 0,
+    }
 }

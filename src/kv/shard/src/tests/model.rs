@@ -211,6 +211,11 @@ fn is_met(keys: &ModelKeys, key: &Bytes, expect: &Expect) -> bool {
         Expect::Value(value) | Expect::PermanentValue(value) => {
             held.map(|held| &held.value) == Some(value)
         }
+        Expect::Counter { min, max } => {
+            let text = held.map_or("0".into(), |held| String::from_utf8_lossy(&held.value));
+            text.parse()
+                .is_ok_and(|value| (*min..=*max).contains(&value))
+        }
     }
 }
 

@@ -1,9 +1,12 @@
-//! The recent traffic and lag that a node has measured.
+//! The recent traffic, keys and lag that a node has measured.
 
+mod commits;
+pub mod hot_keys;
 mod traffic;
 
 mod lag;
 
+pub use commits::RunningCommits;
 pub use kvorum_replica::clocks::now_unix_ms;
 pub use lag::{LagHistory, LagPoint, LagSource};
 pub use traffic::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval, TrafficRecorder};

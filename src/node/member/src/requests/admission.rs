@@ -7,18 +7,18 @@
 //! A request is *delegated* if another node has received it from a user, and has forwarded it with the user's account.
 //!
 //! A request is a *wait* (`is_wait`) if it is expected to block until an event, such as a long poll for changes or a
-//! request for a lock. Its duration says nothing about the node's speed, so it is never logged as slow. In contrast,
-//! `WaitTimes` records where any request has spent its time.
+//! request for a lock. Its duration says nothing about the node's speed, so only a long wait for a lock is logged as slow. In
+//! contrast, `WaitTimes` records where any request has spent its time.
 //!
 //! A *feature* is a layer on top of transactions, such as indexes or sagas, which checks the permissions for its own requests.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use parking_lot::Mutex;
 use tracing::{Instrument, Span};
 
 use super::dispatch::Dispatcher;
+use super::observation::{self, EndedRequest, SlowLog};
 use super::reply_memory::{self, ReplyEstimate, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use crate::access::{self, Quotas, RequestAuthorizer, RulesCache, UserPermissions};
@@ -33,9 +33,6 @@ use kvorum_protocol::{convert, v1};
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_types::{Error, ErrorKind, Result};
 
-/// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
-const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The entry point for the requests of clients.
 pub struct RequestAdmission {
     pub dispatcher: Dispatcher,
@@ -43,7 +40,7 @@ pub struct RequestAdmission {
     pub quotas: Quotas,
     /// Limits the writes of clients that are in progress.
     writes: ConcurrencyLimit,
-    slow_logged_at: Mutex<Option<Instant>>,
+    slow_log: SlowLog,
 }
 
 impl RequestAdmission {
@@ -51,11 +48,11 @@ impl RequestAdmission {
         let rules = RulesCache::new(dispatcher.node.member.context.clone());
         let writes = ConcurrencyLimit::new("writes", dispatcher.node.config.max_requests);
         Self {
+            slow_log: SlowLog::new(dispatcher.node.config.slow_request),
             dispatcher,
             rules,
             quotas: Quotas::default(),
             writes,
-            slow_logged_at: Mutex::default(),
         }
     }
 
@@ -82,7 +79,7 @@ impl RequestAdmission {
         let is_delegated = delegated.is_some();
         let caller = delegated.as_ref().unwrap_or(caller);
 
-        let waits = WaitTimes::default();
+        let waits = WaitTimes::new(observation::requester(caller, &request));
         let handle = async {
             match caller.principal {
                 // Nodes have full access. So do anonymous callers, who get here only without TLS.
@@ -104,9 +101,16 @@ impl RequestAdmission {
             let traffic = &self.dispatcher.node.member.traffic;
             traffic.record(now_unix_ms(), class, took);
         }
-        if took >= self.dispatcher.node.config.slow_request && !is_wait {
-            self.log_slow(caller, kind, took, &waits, error);
-        }
+        let ended = EndedRequest {
+            kind,
+            is_wait,
+            took,
+            waits: &waits,
+            lock_wait: waits.take_lock_wait(),
+            error,
+        };
+        ended.record_conflict(&self.dispatcher.node.member.hot_keys);
+        self.slow_log.check(&ended);
 
         result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
     }
@@ -252,6 +256,8 @@ impl RequestAdmission {
             None
         };
 
+        observation::record_keys(&self.dispatcher.node.member.hot_keys, &request);
+
         // Most values are small, so a get reserves nothing in advance, and is repeated if there is no memory for its value.
         // While memory is short, it does reserve. Otherwise, thousands of gets could read large values only to drop them.
         let mut estimate = ReplyEstimate::of(&request);
@@ -302,35 +308,6 @@ impl RequestAdmission {
         let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name(), otel.kind = "server");
         trace::set_parent(&span, parent);
         span
-    }
-
-    fn log_slow(
-        &self,
-        caller: &Caller,
-        kind: RequestKind,
-        took: Duration,
-        waits: &WaitTimes,
-        error: Option<&Error>,
-    ) {
-        metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name()).increment(1);
-
-        let mut logged_at = self.slow_logged_at.lock();
-        if logged_at.is_some_and(|last| last.elapsed() < SLOW_LOG_INTERVAL) {
-            return;
-        }
-        *logged_at = Some(Instant::now());
-        drop(logged_at);
-
-        let (reason, reason_time) = waits.main_reason(took);
-        tracing::warn!(
-            kind = kind.name(),
-            user = caller.principal.name(),
-            took_ms = took.as_millis() as u64,
-            reason,
-            reason_ms = reason_time.as_millis() as u64,
-            outcome = error.map(|error| error.kind).map_or("ok", ErrorKind::name),
-            "slow request"
-        );
     }
 }
 

@@ -13,6 +13,7 @@
 //! Provisional   the previous owner's commit may still fail: make the value a condition of the commit, or ask again
 //! Waiting       send the request again; the owner keeps its place in the queue
 //! Deadlock      release all locks, and start again with another owner
+//! Cancelled     an operator has released the locks: give up
 //! ```
 
 use std::time::Duration;
@@ -27,8 +28,10 @@ use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::lock_reply::State;
 use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
+use kvorum_replica::lock_report::Obstacle;
 use kvorum_replica::lock_waits::halfway_to;
 use kvorum_replica::sequencer::{AcquireResult, LockOptions};
+use kvorum_replica::wait_times::WaitTimes;
 use kvorum_shard::{PageRequest, ScanPage};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
@@ -49,19 +52,25 @@ pub async fn handle(
     // If the leader failed while the shard was hibernating, this starts the election of a new leader.
     replica.group().mark_used();
     replica.check_leads()?;
+    let locks = &replica.unreplicated_locks;
+    let mut reply = v1::LockReply::default();
     match request.action() {
         Action::Unspecified => {
             return Err(Error::invalid(
                 "the lock request has no known action: set acquire, renew or release",
             ));
         }
-        Action::Renew => replica.unreplicated_locks.renew(owner),
-        Action::Release => replica
-            .unreplicated_locks
-            .release_round(owner, request.round),
-        Action::Acquire => return acquire(&reader, owner, &request).await,
+        Action::Renew => locks.renew(owner),
+        Action::Release => locks.release_round(owner, request.round),
+        Action::Acquire if locks.is_cancelled(owner) => {}
+        Action::Acquire => reply = acquire(&reader, owner, &request).await?,
     }
-    Ok(v1::LockReply::default())
+    // The transaction can also have been cancelled while it waited.
+    if locks.is_cancelled(owner) {
+        reply = v1::LockReply::default();
+        reply.set_state(State::Cancelled);
+    }
+    Ok(reply)
 }
 
 /// How the wait for one lock has ended.
@@ -83,6 +92,8 @@ struct LockAcquirer<'a> {
     wait_deadline: Instant,
     /// The position of the last key at which another owner was in the way.
     last_blocked: Option<u32>,
+    /// The lock that was in the way of the current key.
+    obstacle: Option<Obstacle>,
 }
 
 /// Returns the end of a wait that leaves time for the read and the reply.
@@ -103,6 +114,7 @@ async fn acquire(
         request,
         wait_deadline: wait_deadline_from_now(reader),
         last_blocked: None,
+        obstacle: None,
     };
 
     // Stop at the first lock that is not granted, or that comes with a provisional value.
@@ -110,6 +122,14 @@ async fn acquire(
     for (key, position) in keys.iter().zip(0..) {
         let wait = acquirer.lock(key, position).await;
         reply.last_blocked = acquirer.last_blocked;
+        if let Some(obstacle) = acquirer.obstacle.take() {
+            if matches!(wait, LockWait::Unfinished) {
+                reply.holder = obstacle.holder.to_string();
+            }
+            let locks = &reader.replica.unreplicated_locks;
+            let series = locks.report_wait(owner, &acquirer.range_to_lock(key));
+            WaitTimes::current().note_obstacle(obstacle, series);
+        }
         match wait {
             LockWait::Granted => continue,
             LockWait::Provisional(value) => {
@@ -179,6 +199,9 @@ impl LockAcquirer<'_> {
                 AcquireResult::Released => return LockWait::Unfinished,
                 AcquireResult::BlockedBy(holder) => holder,
             };
+            if !has_queued {
+                self.obstacle = locks.obstacle(self.owner, std::slice::from_ref(&range));
+            }
             has_queued = true;
             self.last_blocked = Some(position);
             if wake_at >= self.wait_deadline {

@@ -11,6 +11,7 @@ pub mod request_kind;
 
 pub mod in_flight;
 mod locks;
+mod observation;
 
 pub mod feature;
 

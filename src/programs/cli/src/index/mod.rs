@@ -46,7 +46,7 @@ Examples:
 
 A field has the form `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`. The source is a JSON path in the value \
 (`$.address.city`), the whole key after the prefix (`key`), or one part of that key. `key-part:0` splits the \
-key at / and selects the first part; `key-part:0(-)` splits it at - instead. With a type (string, number \
+key at / and selects the first part; `key-part:0(-)` splits it at - instead. `commit-ts` is the row's commit timestamp. With a type (string, number \
 or bool), only values of this type can be indexed. Quote field names with characters other than letters, digits \
 and _: --on '$[\"first-name\"]'.
 

@@ -77,6 +77,9 @@ pub struct Args {
     /// Continue after an earlier page of results.
     #[arg(long, value_name = "TOKEN")]
     page_token: Option<String>,
+    /// Return only the rows after the position that an earlier query in commit order has printed. It never expires.
+    #[arg(long, value_name = "POSITION")]
+    after: Option<String>,
     /// Wait until the index includes all writes up to this timestamp. By default, the query waits for all acknowledged
     /// writes. Fails after --deadline.
     #[arg(long, value_name = "TIMESTAMP")]
@@ -120,12 +123,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
         ReadAt::Latest | ReadAt::Snapshot(_) => None,
     };
-    let page_token =
-        hex::decode(args.page_token.as_deref().unwrap_or_default()).map_err(|error| {
-            Error::invalid(format!(
-                "invalid --page-token: it is not hexadecimal: {error}"
-            ))
-        })?;
+    let page_token = decode_option("--page-token", args.page_token.as_deref())?;
+    let after = decode_option("--after", args.after.as_deref())?;
 
     let request = kvorum_protocol::v1::IndexQuery {
         search: args.search.clone().unwrap_or_default(),
@@ -140,6 +139,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         allow_incomplete: args.allow_incomplete,
         explain: args.explain,
         page_token: page_token.into(),
+        after: after.into(),
         max_staleness_ms,
         ..Default::default()
     };
@@ -164,9 +164,10 @@ async fn print_pages(
     mut query: IndexQuery,
 ) -> Result<Exit, CliError> {
     let mut out = output::stdout();
+    let mut position = None;
     let mut remaining = args.limit;
     loop {
-        let page = query
+        let mut page = query
             .clone()
             .limit(remaining.min(PAGE_LIMIT))
             .page()
@@ -193,11 +194,13 @@ async fn print_pages(
         {
             // The token fixes the timestamp of all further pages, and can't be combined with `at_least`. Zero unsets it.
             query = query.page_token(next.clone()).at_least(Timestamp::ZERO);
+            position = page.position.or(position);
             continue;
         }
 
+        page.position = page.position.or(position);
         print_summary(context, args, &page)?;
-        if remaining == args.limit && args.page_token.is_none() {
+        if remaining == args.limit && args.page_token.is_none() && args.after.is_none() {
             match super::empty::explain(&query, request).await {
                 Ok(None) => {}
                 Ok(Some(reason)) => output::note(format!("no results: {reason}")),
@@ -259,10 +262,16 @@ fn part_texts(name: &str, part: Option<&JsonValue>) -> Vec<String> {
     }
 }
 
+fn decode_option(name: &str, text: Option<&str>) -> Result<Vec<u8>, Error> {
+    hex::decode(text.unwrap_or_default())
+        .map_err(|error| Error::invalid(format!("invalid {name}: it is not hexadecimal: {error}")))
+}
+
 /// Prints warnings, the watermark and the token of the next page.
 fn print_summary(context: &CliContext, args: &Args, page: &QueryPage) -> Result<(), CliError> {
     let name = &args.name;
     let next = page.next.as_ref().map(hex::encode);
+    let position = page.position.as_ref().map(hex::encode);
     let first = page
         .first_dead_letter
         .clone()
@@ -297,6 +306,9 @@ fn print_summary(context: &CliContext, args: &Args, page: &QueryPage) -> Result<
             if let Some(next) = next {
                 output::note(format!("more results: --page-token {next}"));
             }
+            if let Some(position) = position {
+                output::note(format!("later rows: --after {position}"));
+            }
         }
         OutputFormat::Json => {
             let first = first
@@ -306,7 +318,8 @@ fn print_summary(context: &CliContext, args: &Args, page: &QueryPage) -> Result<
                 fields!(page => watermark, read_ts, version, halted, dead_letters, total_hits);
             output::print_line(
                 end.with("first_dead_letter", first)
-                    .with("page_token", next),
+                    .with("page_token", next)
+                    .with("position", position),
             )?;
         }
     }

@@ -62,7 +62,8 @@ async fn compute(
     let rows = client.scan(scan).collect_rows().await?;
     let computed = from_scan(
         definition,
-        rows.iter().map(|row| (&row.key[..], &row.record.value[..])),
+        rows.iter()
+            .map(|row| (&row.key[..], &row.record.value[..], row.record.commit_ts)),
     )?;
     // The keys of a dump have no keyspace byte.
     Ok(computed

@@ -113,7 +113,8 @@ fn set_replica(replica: &ReplicaStatus) {
         ("kvorum_replica_applied_index", replica.applied_index),
         ("kvorum_replica_closed_timestamp", replica.closed_ts),
         ("kvorum_replica_safe_point_timestamp", replica.safe_point_ts),
-        ("kvorum_replica_locks", replica.locks),
+        ("kvorum_replica_locks", replica.locks + replica.held_locks),
+        ("kvorum_replica_lock_waiters", replica.lock_waiters),
     ];
     for (name, number) in numbers {
         gauge!(name, "shard" => shard.clone()).set(number as f64);

@@ -257,7 +257,11 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "kvorum_replica_locks",
-        "Number of locks held by transactions.",
+        "Number of locks held by commits and, on the leader, by locking reads.",
+    ),
+    (
+        "kvorum_replica_lock_waiters",
+        "Number of requests that wait for a lock on the leader. `kvorum locks` lists them.",
     ),
     (
         "kvorum_replica_closed_timestamp_age_seconds",

@@ -1,4 +1,4 @@
-//! The parts of Nexus that don't depend on a workflow's state. docs/guides/nexus.md describes the behaviour.
+//! The parts of Nexus that don't depend on a workflow's state. docs/guides/temporal.md describes the behaviour.
 
 pub mod callback;
 pub mod callers;

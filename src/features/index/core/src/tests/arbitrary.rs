@@ -77,9 +77,9 @@ proptest! {
     #[test]
     fn arbitrary_user_rows(definition in definition(), rest in bytes(), before in bytes(), after in row_value()) {
         let key = [b"p/", &rest[..]].concat();
-        let _ = CombinedDeltas::default().delta(&definition, &key, Some(&before), Some(&after));
-        let _ = CombinedDeltas::default().delta(&definition, &rest, Some(&after), Some(&before));
-        let _ = from_scan(&definition, [(&key[..], &after[..]), (&rest[..], &before[..])]);
+        let _ = CombinedDeltas::default().delta(&definition, &key, Some(&before), Some(&after), crate::RowTimestamps::default());
+        let _ = CombinedDeltas::default().delta(&definition, &rest, Some(&after), Some(&before), crate::RowTimestamps::default());
+        let _ = from_scan(&definition, [(&key[..], &after[..], kvorum_types::Timestamp::ZERO), (&rest[..], &before[..], kvorum_types::Timestamp::ZERO)]);
         let _ = GroupChange { count: 1, sum: None }.apply(Some(&before));
     }
 
@@ -134,7 +134,7 @@ proptest! {
         let query = Query { limit: 10, ..Query::default() };
         let planned = plan(&definition, &query).expect("a plan");
         let header = planned.ranges[0].start.clone();
-        let valid = from_scan(&definition, [(&row[..], &b"{\"a\":1,\"b\":\"x\",\"m\":2}"[..])]).unwrap_or_default();
+        let valid = from_scan(&definition, [(&row[..], &b"{\"a\":1,\"b\":\"x\",\"m\":2}"[..], kvorum_types::Timestamp::ZERO)]).unwrap_or_default();
         let mut keys = vec![Bytes::from([&header[..], &at].concat()), Bytes::from(at)];
         keys.extend(valid.keys().cloned());
         keys.extend(valid.keys().map(|key| key.slice(..cut.index(key.len()))));
@@ -157,8 +157,8 @@ fn a_reader_rejects_rows_in_the_wrong_order() {
     let rows = from_scan(
         &definition,
         [
-            (&b"1"[..], &b"{\"a\":1}"[..]),
-            (&b"2"[..], &b"{\"a\":2}"[..]),
+            (&b"1"[..], &b"{\"a\":1}"[..], kvorum_types::Timestamp::ZERO),
+            (&b"2"[..], &b"{\"a\":2}"[..], kvorum_types::Timestamp::ZERO),
         ],
     )
     .expect("scans");
@@ -212,7 +212,13 @@ fn expensive_paths_are_rejected() {
     let spec = serde_json::from_str(text).expect("JSON");
     let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
     let error = CombinedDeltas::default()
-        .delta(&definition, b"k", None, Some(deep.as_bytes()))
+        .delta(
+            &definition,
+            b"k",
+            None,
+            Some(deep.as_bytes()),
+            crate::RowTimestamps::default(),
+        )
         .expect_err("too deep for JSON");
     assert!(error.found.contains("recursion"), "{error}");
 }

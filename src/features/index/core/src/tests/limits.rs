@@ -51,7 +51,7 @@ fn delta(
     before: Option<&[u8]>,
     after: Option<&[u8]>,
 ) -> Result<Delta, RowError> {
-    CombinedDeltas::default().delta(index, key, before, after)
+    CombinedDeltas::default().delta(index, key, before, after, crate::RowTimestamps::default())
 }
 
 fn entries(delta: Delta) -> Vec<(Bytes, Option<Bytes>)> {
@@ -428,8 +428,15 @@ fn a_group_that_is_too_large_names_the_limit_and_a_better_index() {
         ..Query::default()
     };
     let (mut reader, _) = crate::IndexReader::start(plan(&index, &query).expect("a plan"));
-    for (key, value) in
-        crate::from_scan(&index, [(&b"k"[..], &br#"{"a":1,"b":1}"#[..])]).expect("valid")
+    for (key, value) in crate::from_scan(
+        &index,
+        [(
+            &b"k"[..],
+            &br#"{"a":1,"b":1}"#[..],
+            kvorum_types::Timestamp::ZERO,
+        )],
+    )
+    .expect("valid")
     {
         reader.push(&key, &value).expect("an entry");
     }
@@ -447,13 +454,25 @@ fn a_long_list_needs_linear_space_and_two_writes_for_a_new_element() {
     let mut batch = CombinedDeltas::default();
     assert!(
         batch
-            .delta(&index, b"k", None, Some(&row(1_000)))
+            .delta(
+                &index,
+                b"k",
+                None,
+                Some(&row(1_000)),
+                crate::RowTimestamps::default()
+            )
             .expect("valid")
             .size_bytes()
             < 32 * 1_000
     );
     let error = batch
-        .delta(&index, b"k", None, Some(&row(1_001)))
+        .delta(
+            &index,
+            b"k",
+            None,
+            Some(&row(1_001)),
+            crate::RowTimestamps::default(),
+        )
         .expect_err("too long");
     assert!(
         error
@@ -464,7 +483,13 @@ fn a_long_list_needs_linear_space_and_two_writes_for_a_new_element() {
     batch.add(
         b"k",
         batch
-            .delta(&index, b"k", Some(&row(999)), Some(&row(1_000)))
+            .delta(
+                &index,
+                b"k",
+                Some(&row(999)),
+                Some(&row(1_000)),
+                crate::RowTimestamps::default(),
+            )
             .expect("valid"),
     );
     assert_eq!(batch.into_entries().len(), 2);
@@ -551,7 +576,15 @@ fn a_stored_entry_is_deleted_after_it_was_written_again() {
         for pair in history.windows(2) {
             batch.add(
                 b"k",
-                batch.delta(&index, b"k", pair[0], pair[1]).expect("valid"),
+                batch
+                    .delta(
+                        &index,
+                        b"k",
+                        pair[0],
+                        pair[1],
+                        crate::RowTimestamps::default(),
+                    )
+                    .expect("valid"),
             );
         }
         assert!(

@@ -35,7 +35,13 @@ fn helper_delta(definition: &IndexDefinition, change: &Change) -> Option<(Bytes,
         None
     };
     let delta = CombinedDeltas::default()
-        .delta(definition, &change.key, before, change.value.as_deref())
+        .delta(
+            definition,
+            &change.key,
+            before,
+            change.value.as_deref(),
+            crate::RowTimestamps::default(),
+        )
         .ok()?;
     Some(
         codec::decode_message(&codec::encode_message(&(&change.key, delta)), "a delta")
@@ -132,7 +138,7 @@ impl World {
                     );
                 }
                 match event {
-                    Input::Row(key, value) => batch.add_row(key, value, Expiry::Never, SCANNED_AT),
+                    Input::Row(key, value) => batch.add_row(key, &record_of(value), SCANNED_AT),
                     Input::Changes(changes) => add_changes(&mut batch, changes)?,
                     Input::Watermark(ts) => batch.advance_watermark(*ts),
                 }
@@ -199,6 +205,7 @@ fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
         key,
         None,
         Some(value),
+        crate::RowTimestamps::default(),
     ) {
         Ok(delta) => delta.rejected.is_some(),
         Err(_) => true,
@@ -212,7 +219,8 @@ fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
 fn scanned(definition: &IndexDefinition, rows: &Rows) -> Result<Rows> {
     from_scan(
         definition,
-        rows.iter().map(|(key, value)| (&key[..], &value[..])),
+        rows.iter()
+            .map(|(key, value)| (&key[..], &value[..], kvorum_types::Timestamp::ZERO)),
     )
 }
 
@@ -296,7 +304,7 @@ proptest! {
             for keys in keys.chunks(rows_per_batch) {
                 let mut batch = ProjectionBatch::new(definition.clone(), world.checkpoint());
                 for key in keys {
-                    batch.retry_dead_letter(key, first.get(key));
+                    batch.retry_dead_letter(key, first.get(key).map(record_of).as_ref());
                 }
                 world.write(batch).expect("no errors");
             }
@@ -525,7 +533,7 @@ fn repeated_changes_of_a_row_are_written_once() {
 }
 
 fn add_changes(batch: &mut ProjectionBatch, changes: &Changes) -> Result<(), Error> {
-    batch.stage_until_full(&changes.changes)?;
+    batch.stage_until_full(&changes.changes, changes.commit_ts)?;
     let is_complete = batch.next_change() == changes.changes.len();
     batch.add_staged(changes.commit_ts);
     assert!(
@@ -533,4 +541,15 @@ fn add_changes(batch: &mut ProjectionBatch, changes: &Changes) -> Result<(), Err
         "the transaction must fit into the batch"
     );
     Ok(())
+}
+
+fn record_of(value: &Bytes) -> kvorum_types::Record {
+    kvorum_types::Record {
+        value: value.clone(),
+        commit_ts: SCANNED_AT,
+        create_ts: SCANNED_AT,
+        version: 1,
+        lease: 0,
+        expiry: Expiry::Never,
+    }
 }

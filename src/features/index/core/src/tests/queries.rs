@@ -460,6 +460,7 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         );
     }
     Query {
+        after: None,
         search: String::new(),
         weights: String::new(),
         highlight_words: 0,

@@ -189,6 +189,7 @@ impl Script {
     /// the same arguments.
     fn query(&mut self, args: &mut ArgumentConsumer<'_>, is_explain: bool) -> ScriptResult<String> {
         let text = QueryText {
+            after: None,
             search: "",
             weights: "",
             highlight_words: 0,

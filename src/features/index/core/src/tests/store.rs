@@ -52,7 +52,13 @@ impl Store {
         batch: &mut CombinedDeltas,
     ) -> Result<(), RowError> {
         let before = self.users.get(key).cloned();
-        let delta = batch.delta(&self.definition, key, before.as_deref(), value.as_deref())?;
+        let delta = batch.delta(
+            &self.definition,
+            key,
+            before.as_deref(),
+            value.as_deref(),
+            crate::RowTimestamps::default(),
+        )?;
         self.rejected.extend(delta.rejected.clone());
         batch.add(key, delta);
         match value {
@@ -92,7 +98,9 @@ impl Store {
     pub(super) fn scanned(&self) -> Result<BTreeMap<Bytes, Bytes>> {
         from_scan(
             &self.definition,
-            self.users.iter().map(|(key, value)| (&key[..], &value[..])),
+            self.users
+                .iter()
+                .map(|(key, value)| (&key[..], &value[..], kvorum_types::Timestamp::ZERO)),
         )
     }
 

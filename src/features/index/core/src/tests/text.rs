@@ -518,14 +518,17 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
         let mut batch = ProjectionBatch::new(store.definition.clone(), checkpoint);
         batch.halve_limits(6);
         batch
-            .stage_until_full(&changes[batch.next_change()..])
+            .stage_until_full(
+                &changes[batch.next_change()..],
+                kvorum_types::Timestamp::ZERO,
+            )
             .unwrap();
         let rest = &changes[batch.next_change()..];
         if rest.is_empty() {
             batch.add_staged(WATERMARK);
         } else {
             for change in rest {
-                batch.check_later_change(change);
+                batch.check_later_change(change, kvorum_types::Timestamp::ZERO);
             }
             batch.add_staged_part(WATERMARK, Timestamp(100 + states.len() as u64));
         }

@@ -162,9 +162,9 @@ impl Projector {
         let watermark = current.checkpoint.watermark;
         let mut batch = self.new_batch(current);
         for key in user_keys {
-            let value = self.client.value_after_changes(key, watermark).await?;
-            let size_bytes = value.as_ref().map_or(0, Bytes::len);
-            let retry = || batch.retry_dead_letter(key, value.as_ref());
+            let record = self.client.record_after_changes(key, watermark).await?;
+            let size_bytes = record.as_ref().map_or(0, |record| record.value.len());
+            let retry = || batch.retry_dead_letter(key, record.as_ref());
             self.store.parse(size_bytes, retry).await;
 
             if batch.is_full() {

@@ -17,7 +17,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_replica::replica::read_timestamp;
 use kvorum_shard::check_in_history;
 use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::{Error, RequestId, Result, Timestamp};
+use kvorum_types::{ClusterVersion, Condition, Error, Expect, RequestId, Result, Timestamp};
 
 impl Dispatcher {
     /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.
@@ -34,6 +34,11 @@ impl Dispatcher {
             ));
         }
         let mut commit = normalise(commit)?;
+        let is_bound = |condition: &Condition| matches!(condition.expect, Expect::Counter { .. });
+        if commit.part.conditions.iter().any(is_bound) {
+            let needed = ClusterVersion::COUNTER_BOUNDS;
+            self.context().check_version(needed, "a bounded addition")?;
+        }
         self.check_can_coordinate(&commit).await?;
 
         // Some writes need rows of a feature too, such as a put with a lease.
@@ -109,6 +114,7 @@ impl Dispatcher {
     }
 
     async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
+        let _listed = self.node.member.commits.enter(commit.id.unique);
         let commit_ts = txn_driver::commit(&self.node.rows.router, commit, deadline).await?;
         Ok(Reply::Commit(v1::CommitReply {
             commit_ts: commit_ts.0,

@@ -195,7 +195,7 @@ fn has_stored_writes(operation: &Operation, outcome: &Outcome) -> bool {
 }
 
 /// Returns the keys for whose locks a command waits.
-fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
+pub(super) fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
     let single = |key: &Bytes| KeyRange::single(key.clone());
     let ranges = match operation {
         // The end of a lease waits for nothing. Its keys must be deleted on time, and it could starve at a busy key.

@@ -14,7 +14,7 @@
 //! A lock leaves the [`table`] when it is released or expires. Its *owner* is the unique part of its transaction's id. A
 //! *round* numbers an owner's locks between two releases, so that a delayed request can't take a released lock again.
 //!
-//! This module takes and releases locks. Commands pass them in [`admission`].
+//! This module takes and releases locks. Commands pass them in [`admission`], and operators see and cancel them in [`inspection`].
 //!
 //! These locks exist only in memory. Commits are validated as usual, so losing a lock can cause a conflict, but no wrong
 //! result.
@@ -22,6 +22,7 @@
 //! [unreplicated locks]: https://www.cockroachlabs.com/docs/v23.2/architecture/transaction-layer
 
 mod admission;
+mod inspection;
 mod table;
 #[cfg(test)]
 mod tests;

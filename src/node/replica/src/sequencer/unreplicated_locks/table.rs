@@ -42,6 +42,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{AcquireResult, LockOptions};
+use crate::lock_report::Requester;
+use crate::wait_times::WaitTimes;
 use kvorum_types::{KeyRange, limits};
 
 /// The maximum memory for the locks of a shard.
@@ -58,6 +60,8 @@ pub(super) struct LockTable {
     next_ticket: u64,
     /// Recent releases, oldest first. A release can overtake the request for its lock.
     released: VecDeque<ReleasedRound>,
+    /// The owners that were cancelled most recently, oldest first.
+    pub cancelled: VecDeque<u128>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -77,8 +81,12 @@ pub(super) struct UnreplicatedLock {
     pub owner: u128,
     pub ticket: u64,
     /// Sorted, and without overlaps.
-    ranges: Vec<KeyRange>,
+    pub ranges: Vec<KeyRange>,
     size_bytes: usize,
+    pub requester: Requester,
+    pub requested_at: Instant,
+    /// How long the owner had waited when its last request for this lock ended.
+    pub reported_wait: Duration,
     pub expires: Instant,
     pub state: LockState,
     /// Whether this is the granted lock of a locking read, which a client can hold for minutes.
@@ -348,6 +356,9 @@ impl LockTable {
             ticket,
             ranges,
             size_bytes,
+            requester: WaitTimes::current().requester().clone(),
+            requested_at: Instant::now(),
+            reported_wait: Duration::ZERO,
             expires,
             state,
             is_locking_read: false,

@@ -1,0 +1,179 @@
+//! Describes who holds the locks of a shard and who waits for them, for people.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::clocks::now_unix_ms;
+use crate::replica::Replica;
+use crate::wait_times::WaitTimes;
+use kvorum_types::{KeyRange, PublicTxnId, Result, Timestamp, limits};
+
+/// The sender of a request, as far as this node knows it.
+#[derive(Clone, Default, Debug)]
+pub struct Requester {
+    pub user: Option<Arc<str>>,
+    pub addr: Option<SocketAddr>,
+    /// The name that the application has given to its transaction, or an empty string.
+    pub label: String,
+}
+
+/// A transaction, or a single write.
+#[derive(Clone, Debug)]
+pub struct LockOwner {
+    pub id: PublicTxnId,
+    pub requester: Requester,
+}
+
+impl LockOwner {
+    /// Returns an owner of which only the unique part of its id is known.
+    pub fn unknown(unique: u128) -> Self {
+        Self {
+            id: PublicTxnId::of(unique),
+            requester: Requester::default(),
+        }
+    }
+}
+
+impl fmt::Display for LockOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Requester { user, addr, label } = &self.requester;
+        write!(f, "transaction {}", self.id)?;
+        if !label.is_empty() {
+            write!(f, " {label:?}")?;
+        }
+        if let Some(user) = user {
+            write!(f, " of user {user}")?;
+        }
+        if let Some(addr) = addr {
+            write!(f, " from {addr}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A lock that is in the way of a request.
+#[derive(Clone, Debug)]
+pub struct Obstacle {
+    /// The internal key that the request needs.
+    pub key: Bytes,
+    pub holder: LockOwner,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LockStatus {
+    /// An unreplicated lock has been granted.
+    Held,
+    WaitingFor(PublicTxnId),
+    /// The lock of a prepared transaction.
+    Committing,
+}
+
+/// A lock, or a wait for one.
+#[derive(Clone, Debug)]
+pub struct ListedLock {
+    /// Internal keys.
+    pub range: KeyRange,
+    pub owner: LockOwner,
+    pub status: LockStatus,
+    /// The time since the lock was requested.
+    pub age: Duration,
+}
+
+/// The commands of a shard that wait for a lock of either kind.
+#[derive(Default)]
+pub(crate) struct WaitingCommands {
+    commands: Mutex<BTreeMap<u64, WaitingCommand>>,
+    next_number: AtomicU64,
+}
+
+struct WaitingCommand {
+    unique: u128,
+    requester: Requester,
+    obstacle: Obstacle,
+    since: Instant,
+}
+
+/// Lists a command until it is dropped.
+pub(crate) struct ListedCommand<'a> {
+    list: &'a WaitingCommands,
+    number: u64,
+}
+
+impl WaitingCommands {
+    /// Lists the command of the current request, and notes the obstacle for the log of slow requests.
+    pub fn enter(&self, unique: u128, obstacle: Obstacle) -> ListedCommand<'_> {
+        let request = WaitTimes::current();
+        request.note_obstacle(obstacle.clone(), None);
+        let command = WaitingCommand {
+            unique,
+            requester: request.requester().clone(),
+            obstacle,
+            since: Instant::now(),
+        };
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        self.commands.lock().insert(number, command);
+        ListedCommand { list: self, number }
+    }
+}
+
+impl Drop for ListedCommand<'_> {
+    fn drop(&mut self) {
+        self.list.commands.lock().remove(&self.number);
+    }
+}
+
+impl Replica {
+    /// Returns the unreplicated locks, and all waits for locks.
+    pub fn locks_in_memory(&self) -> Vec<ListedLock> {
+        let mut listed = self.unreplicated_locks.list();
+        for command in self.waiting_commands.commands.lock().values() {
+            // The holder can have changed since the wait began.
+            let range = KeyRange::single(command.obstacle.key.clone());
+            let current = self
+                .unreplicated_locks
+                .obstacle(command.unique, std::slice::from_ref(&range));
+            let holder = &current.as_ref().unwrap_or(&command.obstacle).holder;
+            listed.push(ListedLock {
+                range,
+                owner: LockOwner {
+                    id: PublicTxnId::of(command.unique),
+                    requester: command.requester.clone(),
+                },
+                status: LockStatus::WaitingFor(holder.id),
+                age: command.since.elapsed(),
+            });
+        }
+        listed
+    }
+
+    /// Returns the first lock of each prepared transaction in a range of internal keys. This reads from the disk.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the storage engine.
+    pub fn prepared_locks(&self, range: &KeyRange) -> Result<Vec<ListedLock>> {
+        let state = self.group.state();
+        let Some(range) = range.intersect(&state.descriptor.range) else {
+            return Ok(Vec::new());
+        };
+        let data = self.group.replica();
+        let view = data.view()?;
+        let limit = limits::MAX_ACTIVITY_ROWS;
+        let locks = kvorum_shard::expired_locks(&*view, &range, Timestamp::MAX, limit, |_| false)?;
+        let listed = locks.into_iter().map(|lock| ListedLock {
+            range: KeyRange::single(lock.key),
+            owner: LockOwner::unknown(lock.txn.unique),
+            status: LockStatus::Committing,
+            age: Duration::from_millis(now_unix_ms().saturating_sub(lock.prepare_ts.unix_ms())),
+        });
+        Ok(listed.collect())
+    }
+}
