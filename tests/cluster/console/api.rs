@@ -12,10 +12,10 @@ use crate::incidents::require;
 use crate::security::http_client;
 use crate::support::{Cluster, eventually};
 
-struct Api(reqwest::Client, String);
+pub struct Api(reqwest::Client, String);
 
 impl Api {
-    fn of(cluster: &Cluster) -> Self {
+    pub fn of(cluster: &Cluster) -> Self {
         Self(
             http_client(rustls::RootCertStore::empty()),
             format!("http://{}", cluster.nodes[0].http),
@@ -30,11 +30,11 @@ impl Api {
         )
     }
 
-    async fn try_get(&self, path: &str) -> (u16, Value) {
+    pub async fn try_get(&self, path: &str) -> (u16, Value) {
         Self::send(self.0.get(format!("{}/api/v1/{path}", self.1))).await
     }
 
-    async fn get(&self, path: &str) -> Value {
+    pub async fn get(&self, path: &str) -> Value {
         let (status, reply) = self.try_get(path).await;
         assert_eq!(status, 200, "{path}: {reply}");
         reply
@@ -280,7 +280,7 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     );
 }
 
-async fn write_keys(client: &kvorum::Client, prefix: &str, count: usize) {
+pub async fn write_keys(client: &kvorum::Client, prefix: &str, count: usize) {
     let put = |batch: Batch, number| batch.then_put(format!("{prefix}{number}"), "");
     let batch = (0..count).fold(Batch::new(), put);
     client.batch(batch).await.expect("written");

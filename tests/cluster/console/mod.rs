@@ -1,5 +1,6 @@
 //! Tests of the web console. Most of them run a scenario from `src/programs/console/web/e2e` in Chromium.
 
+mod activity;
 mod api;
 mod large;
 mod shop;
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::security::{PASSWORD, SecureCluster, success};
 use crate::support::{Cluster, Process, TIMEOUT, WITH_TEMPORAL, kvorum, share_machine};
+use activity::Contention;
 use shop::Shop;
 
 const ZONES: [&str; 3] = ["eu-north", "eu-west", "eu-central"];
@@ -87,6 +89,8 @@ async fn every_page_works_in_a_browser() {
     let cluster = start_cluster(2).await;
     let mut shop = Shop::open(cluster.client().await).await;
     shop.start_customers(1);
+    let locked_key = format!("job/{}<i>", "0123456789".repeat(12));
+    let _contention = Contention::start(&cluster.client().await, &locked_key).await;
     browse("pages", &cluster).await;
 }
 
@@ -100,6 +104,9 @@ async fn users_log_in_and_see_only_what_their_roles_allow() {
     cluster.run("put stock/1 leaves");
     cluster.run("put order/1 tea");
     cluster.run("put salary/1 secret");
+    let root = cluster.client("root").await;
+    let _own = Contention::start(&root, "order/locked").await;
+    let _foreign = Contention::start(&root, "salary/locked").await;
     let node = json!({ "url": format!("https://{}/", cluster.nodes[0].http) });
     run_scenario("login", vec![node], &cluster.command("root"));
     let entries = cluster.audit_entries();

@@ -13,12 +13,13 @@ use crate::console::workflows::start_subscription;
 use crate::support::{TIMEOUT, WITH_TEMPORAL};
 
 /// Each user has a role of the same name. `other` has the highest level, but for other objects.
-const USERS: [(&str, &str); 5] = [
+const USERS: [(&str, &str); 6] = [
     (
         "other",
         "admin keys other/, admin index other, admin consumer other, admin saga other, admin namespace other",
     ),
     ("monitor", "read cluster"),
+    ("planner", "read cluster, read keys order/"),
     ("analyst", "read keys other/, read index orders"),
     (
         "reader",
@@ -103,6 +104,32 @@ fn calls() -> Vec<Call> {
         (
             "GET changes",
             "prefix=order/&wait_ms=500".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "GET shard",
+            "key=order/1".into(),
+            "planner",
+            refused(&["other", "monitor", "reader"]),
+        ),
+        ("GET locks", String::new(), "reader", refused(&["monitor"])),
+        (
+            "POST cancel",
+            json!({ "transaction": "0123456789ab" }).to_string(),
+            "operator",
+            refused(&["monitor", "reader"]),
+        ),
+        ("GET hot_keys", String::new(), "reader", list("order/1")),
+        (
+            "GET size",
+            "prefix=order/".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "GET count",
+            "prefix=order/".into(),
             "reader",
             refused(&["other", "monitor"]),
         ),

@@ -7,7 +7,7 @@ use serde::Serialize;
 #[cfg(feature = "temporal")]
 use crate::handlers::workflows;
 use crate::handlers::{
-    changes, consumers, indexes, keys, overview, problems, sagas, session, shards,
+    activity, changes, consumers, indexes, keys, overview, problems, sagas, session, shards,
 };
 use crate::request::ApiRequest;
 use kvorum_gateway::CallRoute;
@@ -51,10 +51,16 @@ pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
     GET "overview" ["seconds"] STATUS overview::get;
     GET "problems" [] ANY_GRANT problems::of_applications;
     GET "shards" ["known_unix_ms"] READ_CLUSTER shards::list;
+    GET "shard" ["key"] READ_CLUSTER shards::find;
     GET "keys" ["prefix", "delimiter", "from", "at_ts", "limit"] ANY_GRANT keys::list;
     GET "key" ["key", "at_ts"] ANY_GRANT keys::get;
     POST "key" [] ANY_GRANT keys::write;
     GET "changes" ["prefix", "after_ts", "wait_ms"] ANY_GRANT changes::poll;
+    GET "locks" ["prefix"] ANY_GRANT activity::locks;
+    POST "cancel" [] ANY_GRANT activity::cancel;
+    GET "hot_keys" ["prefix", "limit"] ANY_GRANT activity::hot_keys;
+    GET "size" ["prefix"] ANY_GRANT activity::estimate_size;
+    GET "count" ["prefix"] ANY_GRANT activity::count;
     GET "consumers" ["seconds"] ANY_GRANT consumers::list;
     GET "indexes" ["seconds"] ANY_GRANT indexes::list;
     GET "query" ["index", "where", "order", "search", "weights", "group_by", "aggregates", "allow_incomplete", "limit", "page"] ANY_GRANT indexes::query;

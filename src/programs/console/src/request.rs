@@ -14,7 +14,7 @@ use crate::text::parse_key;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::Client;
 use kvorum_gateway::{AdmittedCall, lacks};
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, KeyPrefix, Result, Timestamp, tuple};
 
 pub struct ApiRequest {
     pub cluster: Arc<ClusterCache>,
@@ -60,6 +60,14 @@ impl ApiRequest {
 
     pub fn key(&self, name: &str) -> Result<Bytes> {
         parse_key(self.text(name))
+    }
+
+    /// Returns a parameter as a prefix. A tuple selects only whole elements.
+    pub fn prefix(&self, name: &str) -> Result<KeyPrefix> {
+        Ok(KeyPrefix {
+            bytes: self.key(name)?,
+            is_tuple: tuple::parse(self.text(name))?.is_some(),
+        })
     }
 
     pub fn number(&self, name: &str, allowed: RangeInclusive<u64>, default: u64) -> Result<u64> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::request::ApiRequest;
 use crate::text::{PREVIEW_BYTES, key_text, payload_json};
 use kvorum_client::{ChangeEvent, ChangeStream, Oversized, Since, SubscribeOptions};
-use kvorum_types::{KeyPrefix, Result, Timestamp, tuple};
+use kvorum_types::{Result, Timestamp};
 
 const MAX_CHANGES: usize = 200;
 const MAX_WAIT_MS: u64 = 30_000;
@@ -68,11 +68,7 @@ impl ChangePage {
 pub async fn poll(request: &ApiRequest) -> Result<Value> {
     let wait = Duration::from_millis(request.number("wait_ms", 500..=MAX_WAIT_MS, 10_000)?);
     let client = request.caller.client().await?;
-    let is_tuple = tuple::parse(request.text("prefix"))?.is_some();
-    let prefix = KeyPrefix {
-        bytes: request.key("prefix")?,
-        is_tuple,
-    };
+    let prefix = request.prefix("prefix")?;
     let after_ts = request.timestamp("after_ts", &client).await?;
     let options = SubscribeOptions::ranges(vec![prefix.range()]).since(Since::Timestamp(after_ts));
     let mut stream = client.subscribe_bounded(

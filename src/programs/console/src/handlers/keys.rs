@@ -61,20 +61,15 @@ fn tuple_folder_of(key: &Bytes, prefix_bytes: usize) -> Option<KeyRange> {
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
-    let prefix = request.key("prefix")?;
+    let prefix = request.prefix("prefix")?;
     let delimiter = request.key("delimiter")?;
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let client = request.caller.client().await?;
     let at_ts = request.timestamp("at_ts", &client).await?;
-    let is_tuple = tuple::parse(request.text("prefix"))?.is_some();
-    let range = if is_tuple {
-        tuple::range(&prefix)
-    } else {
-        KeyRange::prefix(prefix.clone())
-    };
+    let range = prefix.range();
 
     // The first key that has not been listed, or `None` at the end.
-    let mut next = Some(request.key("from")?.max(prefix.clone()));
+    let mut next = Some(request.key("from")?.max(prefix.bytes.clone()));
     let mut entries = Vec::new();
     while entries.len() < limit
         && let Some(start) = next.clone()
@@ -89,7 +84,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             if next.as_ref().is_none_or(|next| row.key < next) {
                 continue;
             }
-            if let Some(folder) = folder_of(&row.key, prefix.len(), &delimiter) {
+            if let Some(folder) = folder_of(&row.key, prefix.bytes.len(), &delimiter) {
                 entries.push(json!({ "key": key_text(&folder.start), "record": null }));
                 next = folder.end;
             } else {

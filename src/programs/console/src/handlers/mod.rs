@@ -1,5 +1,6 @@
 //! The handlers of the HTTP API.
 
+pub mod activity;
 pub mod changes;
 pub mod consumers;
 pub mod indexes;

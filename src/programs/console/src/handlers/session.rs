@@ -63,6 +63,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         "writable_prefixes": prefixes(AccessLevel::Write),
         "can_read": {
             "cluster": can_read(GrantScope::Cluster),
+            "keys": can_read(GrantScope::Keys),
             "consumers": can_read(GrantScope::Consumer),
             "indexes": can_read(GrantScope::Index),
             "sagas": can_read(GrantScope::Saga),

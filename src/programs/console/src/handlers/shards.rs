@@ -1,18 +1,22 @@
 //! The shards with their replicas, and the decisions of the placement driver.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{RECENT_S, ShardsReport};
+use crate::cluster::{CachedReport, RECENT_S, ShardsReport};
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty, non_zero};
+use kvorum_access::AccessLevel;
+use kvorum_client::ShardInfo;
+use kvorum_gateway::lacks;
 use kvorum_member::access::filter_placed_shards;
-use kvorum_protocol::v1;
+use kvorum_protocol::{v1, validate};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, Result, Timestamp};
+use kvorum_types::{Error, KeyRange, Result, Timestamp, printable};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How much older the cached report may be for each shard, because a refresh costs more with more shards.
@@ -31,8 +35,10 @@ pub struct ShardsBody {
 #[derive(Serialize)]
 struct ShardBody {
     id: u64,
+    keyspaces: String,
     keyspace: &'static str,
     start: String,
+    end: Option<Boundary>,
     leader: Option<u64>,
     has_majority: bool,
     replicas: Vec<ReplicaBody>,
@@ -40,6 +46,13 @@ struct ShardBody {
     requests_per_s: Option<u64>,
     is_changing: bool,
     error: Option<String>,
+}
+
+/// An internal key, as the name of its keyspace and the rest of the key.
+#[derive(Serialize)]
+struct Boundary {
+    keyspace: &'static str,
+    key: String,
 }
 
 #[derive(Serialize)]
@@ -60,11 +73,7 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
         cluster.traffic(RECENT_S),
         cluster.report(TIMEOUT, AGE_PER_SHARD)
     );
-    let Some(report) = cached.report else {
-        return Err(cached.error.unwrap_or_else(|| {
-            Error::unavailable("the leader of the system shard has not replied yet: retry")
-        }));
-    };
+    let report = last_report(&cached)?;
 
     let reported_down: BTreeSet<u64> = report
         .placement
@@ -104,6 +113,40 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     }))
 }
 
+fn last_report(cached: &CachedReport) -> Result<Arc<ShardsReport>> {
+    cached.report.clone().ok_or_else(|| {
+        cached.error.clone().unwrap_or_else(|| {
+            Error::unavailable("the leader of the system shard has not replied yet: retry")
+        })
+    })
+}
+
+/// Returns the shard of a key in the same report as [`list`], so the search also works during an outage.
+pub async fn find(request: &ApiRequest) -> Result<Value> {
+    let key = request.key("key")?;
+    validate::key(&key)?;
+    // Repeated searches would reveal the boundaries that are hidden from the user.
+    let user = &request.caller.user;
+    if !user.permissions.allows_key(AccessLevel::Read, &key) {
+        let what = format!("the key {}", printable(&key));
+        return Err(lacks(user, AccessLevel::Read, &what));
+    }
+
+    let report = last_report(&request.cluster.report(TIMEOUT, AGE_PER_SHARD).await)?;
+    let internal_key = keyspace::user_key(&key);
+    let mut shards = report.placement.shards.iter();
+    match shards.find(|shard| range_of(shard).contains(&internal_key)) {
+        Some(shard) => Ok(json!({ "id": shard.id })),
+        None => Err(Error::unavailable(
+            "the last survey has no shard for this key, because a split or merge is in progress: retry",
+        )),
+    }
+}
+
+fn range_of(shard: &v1::PlacedShard) -> KeyRange {
+    KeyRange::new(shard.start.clone(), shard.end.clone())
+}
+
 fn shard_body(
     report: &ShardsReport,
     shard: &v1::PlacedShard,
@@ -124,7 +167,13 @@ fn shard_body(
             lag_entries,
         }
     };
-    let (keyspace, start) = split_keyspace(&shard.start);
+    let start = boundary(&shard.start);
+    // A shard that ends at the start of a keyspace has all remaining keys of the previous one.
+    let end = shard
+        .end
+        .as_deref()
+        .map(boundary)
+        .filter(|end| !end.key.is_empty());
     let has_majority = report.has_majority(shard, unreachable);
     let leader = if has_majority && !unreachable.contains(&shard.leader) {
         non_zero(shard.leader)
@@ -133,8 +182,10 @@ fn shard_body(
     };
     ShardBody {
         id: shard.id,
-        keyspace,
-        start,
+        keyspaces: ShardInfo::keyspace_of(&range_of(shard)),
+        keyspace: start.keyspace,
+        start: start.key,
+        end,
         leader,
         has_majority,
         replicas: shard
@@ -150,8 +201,7 @@ fn shard_body(
     }
 }
 
-/// Returns the name of an internal key's keyspace, and the rest of the key.
-fn split_keyspace(key: &[u8]) -> (&'static str, String) {
+fn boundary(key: &[u8]) -> Boundary {
     let (first, rest) = key.split_first().unwrap_or((&keyspace::SYSTEM, &[]));
     let name = match *first {
         keyspace::SYSTEM => "system",
@@ -160,5 +210,8 @@ fn split_keyspace(key: &[u8]) -> (&'static str, String) {
         keyspace::SAGA => "sagas",
         _ => "internal",
     };
-    (name, key_text(rest))
+    Boundary {
+        keyspace: name,
+        key: key_text(rest),
+    }
 }

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { checkAccessibility, controls, kvorum, logIn, unusedEndpoints, withPage } from "./browser.js";
 
 await withPage(async (page) => {
-  const { button, field, group, heading, link, section, text } = controls(page);
+  const { button, field, group, heading, link, row, section, text } = controls(page);
 
   await page.goto("/");
   await logIn(page, "reader", "wrong password");
@@ -22,8 +22,13 @@ await withPage(async (page) => {
   corrected.resolve();
   await link("order/1").click();
   await group("Value").getByText("tea").waitFor();
-  assert.deepEqual(await section("").allInnerTexts(), ["Data"]);
+  assert.deepEqual(await section("").allInnerTexts(), ["Data", "Activity"]);
   assert.equal((await button("Edit").count()) + (await button("Delete").count()), 0);
+  await section("Activity").click();
+  await row("Locks", "held").filter({ hasText: "order/locked" }).getByText("root").waitFor();
+  await row("Writes", "order/1").waitFor();
+  await text(/Estimated keys\s*1/).waitFor();
+  assert.equal((await button(/^Cancel/).count()) + (await page.getByText("salary/").count()), 0);
   await page.goto("/#/key?key=salary/1");
   await text("no read permission").waitFor();
   await page.goto("/#/overview");
@@ -42,6 +47,9 @@ await withPage(async (page) => {
   await checkAccessibility(page);
   await link("order/").click();
   await link("order/1").waitFor();
+  await section("Activity").click();
+  await row("Writes", "stock/1").waitFor();
+  await text("Enter a prefix to see its size").waitFor();
   await button("Log out").click();
   await heading("Log in").waitFor();
 
@@ -69,6 +77,11 @@ await withPage(async (page) => {
   clickedAgain.resolve();
   await text("The value was saved").waitFor();
   assert.equal(kvorum("get", "order/2"), "coffee");
+
+  await section("Activity").click();
+  await button(/^Cancel \w{12}$/).click();
+  await button("Cancel transaction").click();
+  await text("No lock is held or awaited").waitFor();
 
   // An open page ends its session when the user is dropped.
   await section("Overview").click();

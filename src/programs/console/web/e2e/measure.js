@@ -20,6 +20,7 @@ const PAGES = {
   "data, folders": ["data", "table[aria-label=Keys]"],
   "data, keys": ["data?prefix=mm/", "table[aria-label=Keys]"],
   key: ["key?key=mm/000100", "table[aria-label=Versions]"],
+  activity: ["activity", ".hot-keys"],
   consumers: ["consumers", "table[aria-label=Consumers]"],
   indexes: ['indexes?index=by_city&where=city="Oslo"&run=1', "table[aria-label=Results]"],
   sagas: ["sagas", "table[aria-label=Sagas]"],
@@ -29,7 +30,7 @@ const PAGES = {
   workflow: ["workflow?id=subscription-42", "table[aria-label=History]"],
 };
 /** The other pages send no requests after they have loaded, unless the user turns on live changes. */
-const POLLING_PAGES = ["overview", "shards", "consumers", "indexes", "saga", "workflow"];
+const POLLING_PAGES = ["overview", "shards", "activity", "consumers", "indexes", "saga", "workflow"];
 
 const ticksPerS = Number(execFileSync("getconf", ["CLK_TCK"]));
 

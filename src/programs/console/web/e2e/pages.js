@@ -70,17 +70,71 @@ async function keyboardAndTheme(page) {
 }
 
 async function shards(page) {
-  const { row, section } = controls(page);
+  const { button, field, row, section } = controls(page);
   await section("Shards").click();
-  await row("Shards", "(system)").waitFor();
+  await row("Shards", "system").waitFor();
   const rows = await row("Shards", "").count();
   await splitAt("customer/050");
   await row("Decisions", "an operator has requested it").waitFor();
-  await row("Shards", "customer/050").waitFor();
+  // One shard ends at the key, and another one starts there.
+  await row("Shards", "customer/050").nth(1).waitFor();
   assert.equal(await row("Shards", "").count(), rows + 1);
   await checkAccessibility(page);
+
+  await field("Shard of the key").fill("customer/049");
+  await button("Search").click();
+  await row("Shards", "system").waitFor({ state: "detached" });
+  await row("Shards", "user-keys").waitFor();
+  assert.equal(await row("Shards", "").getByRole("cell").nth(3).innerText(), "customer/050");
+  await field("Shard of the key").fill('("unclosed');
+  await button("Search").click();
+  await page.getByRole("alert").waitFor();
+
   await page.locator(".keyspace .leader rect").first().click();
-  await row("Shards", "customer/050").waitFor({ state: "detached" });
+  await row("Shards", "system").waitFor();
+  assert.equal(await row("Shards", "").count(), 1);
+}
+
+/** An operator finds out who blocks a key, and cancels this transaction. */
+async function activity(page) {
+  const { button, field, link, row, section, text } = controls(page);
+  const key = `job/${"0123456789".repeat(12)}<i>`;
+  await section("Activity").click();
+  const holder = row("Locks", "held").filter({ hasText: "<b>import</b>" });
+  await holder.getByText("blocks 1 other").waitFor();
+  assert.equal(await holder.getByRole("link").innerText(), key);
+  const id = await holder.locator("code").innerText();
+  await row("Locks", "checkout").getByText(`waits for ${id} (<b>import</b>)`).waitFor();
+  await row("Reads", "stock/").first().waitFor();
+  await row("Conflicts", key).waitFor();
+  await text(/Estimated keys\s*\d/).waitFor();
+  await checkAccessibility(page);
+
+  await button(`Cancel ${id}`).click();
+  await page.getByRole("dialog").getByText("<b>import</b>").waitFor();
+  await checkAccessibility(page);
+  await button("Go back").click();
+  await button(`Cancel ${id}`).click();
+  await button("Cancel transaction").click();
+  await text(`Transaction ${id} was cancelled, which released 1 lock.`).waitFor();
+  await text("No lock is held or awaited").waitFor();
+  assert.equal(kvorum("get", key), "checkout");
+
+  await field("Prefix").fill("customer/");
+  await button("Show").click();
+  await text("No conflicts").waitFor();
+  await button("Count exactly").click();
+  await text("Exactly 121 keys").waitFor();
+
+  await section("Data").click();
+  await button("Size").click();
+  await button("Count exactly").click();
+  await text(/^Exactly \d/).waitFor();
+  await link("customer/").click();
+  await text(/Estimated keys\s*121/).waitFor();
+  assert.equal(await page.getByText(/^Exactly \d/).count(), 0);
+  await checkAccessibility(page);
+  await button("Size").click();
 }
 
 /** Descending keys split the same shard again and again. */
@@ -347,15 +401,20 @@ async function failedNode(page) {
   await text(/is not safe to stop: shard \d+ needs 2/).waitFor();
   await checkAccessibility(page);
   await section("Shards").click();
-  await row("Shards", "(system)").getByText("unreachable").waitFor();
+  await row("Shards", "system").getByText("unreachable").waitFor();
   await checkAccessibility(page);
 }
 
 async function lostMajority(page) {
   const { row, text } = controls(page);
+  const get = async (path) => (await fetch(`${nodes[0].url}api/v1/${path}`)).json();
+  const survivor = (await get("overview")).served_by;
+  let leader;
+  while (!(leader = (await get("shards")).shards?.[0].leader)) await sleep(200);
   process.kill(nodes[1].pid, "SIGKILL");
-  await row("Shards", "(system)").locator(".badge.bad", { hasText: "no majority" }).waitFor();
-  await text("may be out of date").waitFor();
+  await row("Shards", "system").locator(".badge.bad", { hasText: "no majority" }).waitFor();
+  // If the last node was the leader of the system shard, its surveys continue.
+  if (leader !== survivor) await text("may be out of date").waitFor();
   await page.goto("/#/overview");
   await page
     .getByRole("listitem")
@@ -369,6 +428,7 @@ await withPage(async (page) => {
     overview,
     criticalProblemsFirst,
     keyboardAndTheme,
+    activity,
     shards,
     data,
     consumersAndIndexes,

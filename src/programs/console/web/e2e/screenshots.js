@@ -25,7 +25,7 @@ await withPage(async (page) => {
   await take("overview", { viewport: { ...DESKTOP, height: 980 } });
   await take("phone", { colorScheme: "dark", viewport: PHONE });
   await page.goto("/#/shards");
-  await row("Shards", "(system)").waitFor();
+  await row("Shards", "system").waitFor();
   await take("shards", { colorScheme: "dark" });
   await page.goto("/#/data?prefix=stock/007");
   await button("Live changes").click();

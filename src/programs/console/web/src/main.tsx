@@ -10,6 +10,7 @@ import { Page, Show } from "./components";
 import { unsavedDrafts, useUnsavedDrafts } from "./drafts";
 import { type Route, link, useData, useEvent, useRoute } from "./hooks";
 import { LoginPage, LogoutButton, RevocationFailure, useLogout } from "./login";
+import { ActivityPage } from "./pages/activity";
 import { ConsumersPage } from "./pages/consumers";
 import { DataPage } from "./pages/data";
 import { IndexesPage } from "./pages/indexes";
@@ -40,6 +41,7 @@ const SECTIONS: Section[] = [
       readable_prefixes.length > 0 || unsavedDrafts().some((draft) => draft.user === user),
     pages: { data: DataPage, key: KeyPage },
   },
+  { title: "Activity", isVisible: (user) => user.can_read.keys, pages: { activity: ActivityPage } },
   { title: "Consumers", isVisible: (user) => user.can_read.consumers, pages: { consumers: ConsumersPage } },
   { title: "Indexes", isVisible: (user) => user.can_read.indexes, pages: { indexes: IndexesPage } },
   { title: "Sagas", isVisible: (user) => user.can_read.sagas, pages: { sagas: SagasPage, saga: SagaPage } },

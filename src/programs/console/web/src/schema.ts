@@ -33,6 +33,8 @@ export interface Endpoints {
     /** There has been no survey since `known_unix_ms`. */
     unchanged: null;
   };
+  /** Returns the shard that contains a key, as of the last survey. Needs `read cluster`, and a grant for the key. */
+  "GET shard": { query: { key: Key }; reply: { id: number } };
   /** Lists keys in order, with the beginning of each value. */
   "GET keys": {
     query: {
@@ -79,6 +81,34 @@ export interface Endpoints {
     };
     reply: ChangePage;
   };
+  /** Lists the holders of locks and their waiters, oldest first, for the keys that the user may read. */
+  "GET locks": { query: { prefix?: Key }; reply: Locks };
+  /**
+   * Releases the locks of a transaction, and makes it fail, unless it has already sent its commit. The user must be
+   * allowed to write all keys that it has locked.
+   */
+  "POST cancel": {
+    body: { transaction: string };
+    reply: {
+      /** 0 if the transaction has ended. */
+      released_locks: number;
+      /** The nodes that didn't reply, and may still have locks of the transaction. */
+      unreachable_nodes: number[];
+    };
+  };
+  /** Returns the most used keys of the last four to five minutes, among those that the user may read. */
+  "GET hot_keys": {
+    query: {
+      prefix?: Key;
+      /** The length of each list, from 1 to 200. The default is 10. */
+      limit?: number;
+    };
+    reply: HotKeys;
+  };
+  /** Estimates the number of keys with a prefix, and their size with their current values, before compression. */
+  "GET size": { query: { prefix?: Key }; reply: { keys: number; size_bytes: number } };
+  /** Counts the keys with a prefix exactly. This can read all of them. */
+  "GET count": { query: { prefix?: Key }; reply: { keys: number } };
   /** Lists the named consumers of the changelog. */
   "GET consumers": {
     query: {
@@ -211,7 +241,14 @@ export interface Session {
   user: string | null;
   readable_prefixes: Key[];
   writable_prefixes: Key[];
-  can_read: { cluster: boolean; consumers: boolean; indexes: boolean; sagas: boolean; workflows: boolean };
+  can_read: {
+    cluster: boolean;
+    keys: boolean;
+    consumers: boolean;
+    indexes: boolean;
+    sagas: boolean;
+    workflows: boolean;
+  };
 }
 
 export interface Overview {
@@ -295,11 +332,17 @@ export interface Shards {
   events: { unix_ms: number; shard: number; action: string; reason: string }[];
 }
 
+export type Keyspace = "system" | "keys" | "indexes" | "sagas" | "internal";
+
 export interface Shard {
   id: number;
+  /** What the shard stores: `system`, `user-keys`, `indexes`, `sagas`, several of these with commas, or `all`. */
+  keyspaces: string;
   /** The kind of data at the start of the shard. */
-  keyspace: "system" | "keys" | "indexes" | "sagas" | "internal";
+  keyspace: Keyspace;
   start: Key;
+  /** The first key after the shard, or `null` if the shard extends to the end of its last keyspace. */
+  end: { keyspace: Keyspace; key: Key } | null;
   leader: number | null;
   /** Whether more than half of the voting replicas work. Otherwise, the shard is unavailable. */
   has_majority: boolean;
@@ -359,6 +402,56 @@ export interface ChangePage {
   /** Whether the reply is full, so that further changes may be waiting. */
   has_more: boolean;
   next_ts: number;
+}
+
+/** A lock, or a wait for one. */
+export interface Lock {
+  /** `committing` is a commit over several shards. Only its first key in each shard is listed. */
+  state: "held" | "waiting" | "committing";
+  /** The key, or the start of `range`. */
+  key: Key;
+  /** `null` unless the lock covers more than one key. */
+  range: { start: Key; end: Key | null } | null;
+  age_ms: number;
+  /** The ID of the transaction or the single write. */
+  transaction: string;
+  user: string | null;
+  /** The address of the client's connection. */
+  client: string | null;
+  label: string | null;
+  /** The ID of the transaction for which this one waits. */
+  blocked_by: string | null;
+  shard: number;
+  /** Whether the lock is held, and the user may write its keys. */
+  can_cancel: boolean;
+}
+
+export interface Locks {
+  /** At most 1,000. */
+  locks: Lock[];
+  /** Whether newer locks were omitted. */
+  has_more: boolean;
+  /** The nodes that didn't reply, and whose locks are missing. */
+  unreachable_nodes: number[];
+}
+
+export interface HotKey {
+  key: Key;
+  /** Whether `key` has 256 bytes, and stands for all keys that begin with them. */
+  is_prefix: boolean;
+  /** The number of uses, estimated from a sample. */
+  count: number;
+}
+
+/** Each list begins with its hottest key. */
+export interface HotKeys {
+  /** By gets and locking reads. Scans are not counted. */
+  reads: HotKey[];
+  writes: HotKey[];
+  /** By aborted commits and waits for a lock. */
+  conflicts: HotKey[];
+  /** The nodes that didn't reply, and whose requests are missing. */
+  unreachable_nodes: number[];
 }
 
 export interface LagPoint {

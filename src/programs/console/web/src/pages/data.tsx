@@ -18,6 +18,7 @@ import {
 import { bytes, parseTimestamp, preciseTime, time, timestampToUnixMs } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Change, KeyPage, Session } from "../schema";
+import { PrefixSize } from "../size";
 
 const SHOWN_CHANGES = 50;
 const CHANGES_PAUSE_MS = 500;
@@ -34,6 +35,27 @@ export function readTimestamp(text: string | undefined): number | undefined {
 export function TimeField({ initial }: { initial?: string }) {
   return (
     <Field label="Read at" name="at" initial={initial} placeholder="now, or a time or timestamp" size={26} />
+  );
+}
+
+/** A field that suggests the prefixes of the user's grants. */
+export function PrefixField({
+  session,
+  ...field
+}: {
+  session: Session;
+  initial: string;
+  placeholder?: string;
+}) {
+  return (
+    <>
+      <Field label="Prefix" name="prefix" list="prefixes" grow {...field} />
+      <datalist id="prefixes">
+        {session.readable_prefixes.filter(Boolean).map((value) => (
+          <option value={value} />
+        ))}
+      </datalist>
+    </>
   );
 }
 
@@ -178,9 +200,9 @@ export function DataPage(props: DataProps) {
 }
 
 function Keys({ query, session }: DataProps) {
-  const allowed = session.readable_prefixes;
-  const { prefix = allowed[0] ?? "", view, at, from } = query;
+  const { prefix = session.readable_prefixes[0] ?? "", view, at, from } = query;
   const [isLive, setLive] = useState(false);
+  const [showsSize, setShowsSize] = useState(false);
   const load = async (signal: AbortSignal) =>
     call(
       "GET keys",
@@ -194,6 +216,9 @@ function Keys({ query, session }: DataProps) {
   });
   const actions = (
     <>
+      <button aria-pressed={showsSize} onClick={() => setShowsSize(!showsSize)}>
+        Size
+      </button>
       <button aria-pressed={isLive} onClick={() => setLive(!isLive)}>
         Live changes
       </button>
@@ -203,12 +228,7 @@ function Keys({ query, session }: DataProps) {
   return (
     <Page title="Data" actions={actions}>
       <form class="card toolbar" onSubmit={browse}>
-        <Field label="Prefix" name="prefix" initial={prefix} list="prefixes" grow />
-        <datalist id="prefixes">
-          {allowed.filter(Boolean).map((value) => (
-            <option value={value} />
-          ))}
-        </datalist>
+        <PrefixField initial={prefix} session={session} />
         <TimeField initial={at} />
         <Choice
           label="View"
@@ -221,6 +241,7 @@ function Keys({ query, session }: DataProps) {
         />
         <button class="primary">Browse</button>
       </form>
+      {showsSize && <PrefixSize prefix={prefix} />}
       {isLive && <LiveChanges prefix={prefix} />}
       <Card title="Keys" aside={loaded.data && `As of ${preciseTime(timestampToUnixMs(loaded.data.at_ts))}`}>
         <Breadcrumbs path={prefix} at={at} />

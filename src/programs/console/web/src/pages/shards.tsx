@@ -6,7 +6,7 @@ import { PALETTE } from "../chart";
 import { Alert, Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
 import { bytes, count, plural, time } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
-import type { Replica, Shard, Shards } from "../schema";
+import type { Keyspace as KeyspaceName, Replica, Shard, Shards } from "../schema";
 
 const POLL_MS = 2000;
 const PAGE_SHARDS = 25;
@@ -32,8 +32,23 @@ const STATE_TONES = {
 } as const;
 const toneOfShard = (shard: Shard) => STATE_TONES[stateOf(shard) as keyof typeof STATE_TONES];
 
-function startOf({ keyspace, start }: Shard): string {
-  return keyspace === "keys" && start !== "" ? start : `(${keyspace}) ${start}`.trim();
+/** Only the keys of users have no name of a keyspace in front of them. */
+function boundaryText(keyspace: KeyspaceName, key: string): string {
+  return keyspace === "keys" && key !== "" ? key : `(${keyspace}) ${key}`.trim();
+}
+
+const startOf = ({ keyspace, start }: Shard) => boundaryText(keyspace, start);
+
+function Start({ shard }: { shard: Shard }) {
+  return shard.start ? <code class="key">{startOf(shard)}</code> : <span class="muted">the start</span>;
+}
+
+function End({ shard: { end } }: { shard: Shard }) {
+  return end ? (
+    <code class="key">{boundaryText(end.keyspace, end.key)}</code>
+  ) : (
+    <span class="muted">the end</span>
+  );
 }
 
 function Keyspace({ data: { shards, nodes } }: { data: Shards }) {
@@ -113,7 +128,9 @@ function ReplicaBadge({ replica: { node, state, lag_entries } }: { replica: Repl
 
 const SHARD_COLUMNS: Column<Shard>[] = [
   { title: "Shard", cell: (shard) => <strong>{shard.id}</strong> },
-  { title: "Starts at", kind: "wide", cell: (shard) => <code class="key">{startOf(shard)}</code> },
+  { title: "Keyspace", cell: (shard) => shard.keyspaces.replaceAll(",", ", ") },
+  { title: "Starts at", kind: "wide", cell: (shard) => <Start shard={shard} /> },
+  { title: "Ends before", kind: "wide", cell: (shard) => <End shard={shard} /> },
   {
     title: "State",
     cell: (shard) => (
@@ -144,18 +161,36 @@ const ORDERS: { value: string; label: string; rank: (shard: Shard) => number }[]
   { value: "load", label: "Busiest first", rank: (shard) => shard.requests_per_s ?? 0 },
 ];
 
-function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] }) {
-  const { id, search = id ?? "", order = "" } = query;
-  const { rank } = ORDERS.find(({ value }) => value === order) ?? ORDERS[0]!;
+function searchShards(shards: Shard[], search: string, isId: boolean): Shard[] {
   const byId = shards.filter((shard) => `${shard.id}` === search);
+  if (isId || byId.length > 0) return byId;
+  return shards.filter((shard) => shard.keyspaces.includes(search) || startOf(shard).includes(search));
+}
+
+function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] }) {
+  const { id, search = id ?? "", key = "", order = "" } = query;
+  const { rank } = ORDERS.find(({ value }) => value === order) ?? ORDERS[0]!;
+  const findOwner = async (signal: AbortSignal) => (key ? call("GET shard", { key }, signal) : null);
+  const owner = useData(findOwner, [key], key ? POLL_MS : undefined);
   // The link to a shard has `id`, which never matches a start key.
-  const found = id || byId.length > 0 ? byId : shards.filter((shard) => startOf(shard).includes(search));
+  const found = key
+    ? shards.filter((shard) => shard.id === owner.data?.id)
+    : searchShards(shards, search, !!id);
   const skip = Number(query.skip) || 0;
   const rows = found.sort((a, b) => rank(b) - rank(a)).slice(skip, skip + PAGE_SHARDS);
+  const empty = id ? `Shard ${id} doesn't exist. It may have been merged.` : "No shard matches the search.";
+  const table = <Table label="Shards" columns={SHARD_COLUMNS} rows={rows} empty={empty} />;
   return (
     <Card title="All shards" aside={plural(found.length, "shard")}>
       <form class="toolbar" onSubmit={onFields((fields) => navigate("shards", fields))}>
-        <Field label="ID or start key" name="search" initial={search} grow />
+        <Field
+          label="Shard of the key"
+          name="key"
+          initial={key}
+          placeholder='order/7 or ("users", 42)'
+          grow
+        />
+        <Field label="Or ID, keyspace or start key" name="search" initial={key ? "" : search} grow />
         <Choice
           label="Order"
           name="order"
@@ -164,12 +199,7 @@ function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] 
         />
         <button>Search</button>
       </form>
-      <Table
-        label="Shards"
-        columns={SHARD_COLUMNS}
-        rows={rows}
-        empty={id ? `Shard ${id} doesn't exist. It may have been merged.` : "No shard matches the search."}
-      />
+      {key ? <Show loaded={owner}>{() => table}</Show> : table}
       <Pager
         first={skip > 0 && link("shards", { search, order })}
         next={
