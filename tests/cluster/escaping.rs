@@ -9,7 +9,7 @@ use crate::security::{SecureCluster, success};
 use crate::support::kvorum;
 
 /// Has each kind of control character. On a terminal, it would only switch bold on and off.
-const TEXT: &str = "x\x1b[1m\u{9b}0m\x7f\u{2028}\u{202e}\u{202c}\r\nforged";
+pub const TEXT: &str = "x\x1b[1m\u{9b}0m\x7f\u{2028}\u{202e}\u{202c}\r\nforged";
 /// For names in which C0 and C1 are rejected.
 const NAME: &str = "x\u{2029}\u{2067}\u{2069}forged";
 
@@ -60,6 +60,10 @@ const SHOWING: &str = "
     user drop $TEXT
     cluster split 0 --at $TEXT --dry-run
     cluster shards
+    cluster shards --key $TEXT
+    wait row/$TEXT --exists
+    hot-keys --prefix text/
+    locks cancel $TEXT
     status
     import $TEXT
     verify $TEXT
@@ -73,6 +77,8 @@ const SHOWING: &str = "
 const RUNNING: &str = "
     add row/$TEXT 1
     delete missing/$TEXT
+    locks --prefix $TEXT
+    size --prefix $TEXT --exact
     lease list
     consumer list
     index create other --prefix row/ --kind count --on $.name --wait
@@ -117,7 +123,7 @@ fn lines(script: &str) -> impl Iterator<Item = &str> {
 }
 
 #[track_caller]
-fn assert_escaped(output: &str, source: &str) {
+pub fn assert_escaped(output: &str, source: &str) {
     let is_raw = |one: char| {
         !matches!(one, '\n' | '\t')
             && (one.is_control() || ('\u{2028}'..='\u{2069}').contains(&one))

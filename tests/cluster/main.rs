@@ -5,6 +5,7 @@
 mod availability;
 mod backups;
 mod changes;
+mod commands;
 mod console;
 mod crash;
 mod destructive_commands;

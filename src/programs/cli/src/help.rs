@@ -27,7 +27,7 @@ pub const GROUPS: &[CommandGroup] = &[
     },
     CommandGroup {
         purpose: "Follow changes",
-        commands: &["watch", "consumer", "sink"],
+        commands: &["watch", "wait", "consumer", "sink"],
     },
     CommandGroup {
         purpose: "Use secondary indexes",
@@ -48,6 +48,10 @@ pub const GROUPS: &[CommandGroup] = &[
     CommandGroup {
         purpose: "Check a cluster",
         commands: &["status", "doctor", "checksum", "bench"],
+    },
+    CommandGroup {
+        purpose: "Find out how keys are used",
+        commands: &["locks", "hot-keys", "size"],
     },
     CommandGroup {
         purpose: "Control access",

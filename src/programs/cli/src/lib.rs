@@ -2,6 +2,7 @@
 //! shared.
 
 mod access;
+mod activity;
 mod admin;
 mod backup;
 mod bench;
@@ -104,6 +105,12 @@ enum Command {
     Status(cluster::status::Args),
     /// Find the problems of a cluster or of a stopped node, and show how to fix them.
     Doctor(doctor::Args),
+    /// Show who holds locks and who waits for them, or cancel a transaction.
+    Locks(activity::locks::Args),
+    /// Show the keys with the most reads, writes and conflicts.
+    HotKeys(activity::hot_keys::Args),
+    /// Estimate the number and the size of all keys, or of those with a prefix.
+    Size(activity::size::Args),
     /// Write a value.
     Put(data::put::Args),
     /// Read a value, and write its raw bytes to standard output.
@@ -121,6 +128,8 @@ enum Command {
     Lease(data::lease::Command),
     /// Subscribe to changes: committed transactions, in commit order.
     Watch(watch::Args),
+    /// Wait until one key changes, and print its new value.
+    Wait(data::wait::Args),
     /// List and manage the named consumers of the changelog.
     #[command(subcommand)]
     Consumer(watch::consumer::Command),
@@ -264,6 +273,9 @@ async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result
         Command::Cluster(command) => cluster::run(context, command).await,
         Command::Status(args) => cluster::status::run(context, args).await,
         Command::Doctor(args) => doctor::run(context, args).await,
+        Command::Locks(args) => activity::locks::run(context, args).await,
+        Command::HotKeys(args) => activity::hot_keys::run(context, args).await,
+        Command::Size(args) => activity::size::run(context, args).await,
         Command::Put(args) => data::put::run(context, args).await,
         Command::Get(args) => data::get::run(context, args).await,
         Command::Delete(args) => data::delete::run(context, args).await,
@@ -272,6 +284,7 @@ async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result
         Command::Add(args) => data::add::run(context, args).await,
         Command::Lease(command) => data::lease::run(context, command).await,
         Command::Watch(args) => watch::run(context, args).await,
+        Command::Wait(args) => data::wait::run(context, args).await,
         Command::Consumer(command) => watch::consumer::run(context, command).await,
         Command::Sink(command) => sink::run(context, command).await,
         Command::Index(command) => index::run(context, command).await,

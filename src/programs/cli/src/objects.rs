@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use kvorum_types::json::{JsonObject, JsonValue};
-use kvorum_types::{Expiry, Record, Timestamp, tuple};
+use kvorum_types::{Expiry, KeyRange, Record, Timestamp, tuple};
 
 /// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
 macro_rules! fields {
@@ -76,6 +76,15 @@ pub fn with_exact(object: Value, mut fields: JsonObject) -> JsonValue {
 
 pub fn key(key: &[u8], hex: bool) -> Value {
     json!({}).with_key("key", key, hex)
+}
+
+/// Returns the start of a range and, if it has one, its end.
+pub fn range(range: &KeyRange, hex: bool) -> Value {
+    let object = json!({}).with_key("start", &range.start, hex);
+    match &range.end {
+        Some(end) => object.with_key("end", end, hex),
+        None => object,
+    }
 }
 
 /// Returns a record's timestamps, version, lease and expiry and, unless `keys_only` is set, its value.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::json;
 
+use crate::cluster::split_keys;
 use crate::context::{CliContext, check_address};
 use crate::exit::{CliError, Exit};
 use crate::output::Text;
@@ -14,7 +15,7 @@ use crate::records::{CsvArgs, FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
 use kvorum_protocol::v1::{InitReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, tuple};
 
 /// The maximum number of sample keys that are sent. If the file has more keys, only every n-th key is sent.
 const MAX_SAMPLE_KEYS: usize = 8_192;
@@ -38,15 +39,15 @@ pub struct Args {
     /// The gRPC addresses of all nodes. [default: the addresses of --endpoints]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     nodes: Vec<String>,
-    /// The number of shards for your keys. The keyspace is divided evenly, or according to --sample-keys.
-    /// With more than one shard, the cluster also creates shards for its own records, for indexes and for
-    /// sagas. [default: 1]
+    /// The number of shards for your keys. Without --sample-keys, text keys and tuples are each divided into N
+    /// ranges by their first two characters. With more than one shard, the cluster also creates shards for its own
+    /// records, for indexes and for sagas. [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "split_key", value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
     shards: Option<u32>,
     /// The first key of an additional shard. Repeat the option for more shards, in ascending key order.
     #[arg(long, value_name = "KEY")]
     split_key: Vec<OsString>,
-    /// A file with sample keys, one per line. Each shard gets about the same number of them.
+    /// A file with sample keys or tuples, one per line. Each shard gets about the same number of them.
     #[arg(long, value_name = "FILE", requires = "shards")]
     sample_keys: Option<PathBuf>,
     /// The number of replicas of each shard, at most 7. [default: 3, or the number of nodes if that is less]
@@ -58,9 +59,23 @@ pub struct Args {
     max_moves: Option<u32>,
 }
 
+/// Returns a request for `--shards` and `--sample-keys`, in which the other fields have their defaults.
+pub fn request_for_shards(shards: u32, sample_file: Option<PathBuf>) -> Result<InitRequest> {
+    let mut request = InitRequest::default();
+    if let Some(file) = sample_file {
+        request.sample_keys = sample_keys(file)?;
+    }
+    if request.sample_keys.is_empty() {
+        request.split_keys = split_keys::for_tuples_and_text(shards as usize)?;
+    } else {
+        request.shards = shards;
+    }
+    Ok(request)
+}
+
 /// Reads at most [`MAX_SAMPLE_KEYS`] sample keys from a file. If the file has more keys, they are taken at
 /// regular intervals.
-pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
+fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
     let format = Some(FileFormat::Lines);
     let source = SourceArgs {
         file,
@@ -71,19 +86,21 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
         csv: CsvArgs::default(),
     };
 
+    let invalid_line = |line: u64, reason: &str| {
+        Error::invalid(format!(
+            "line {line} of {}: {reason}",
+            source.file.display()
+        ))
+    };
+
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
     for (position, next) in RecordReader::open(&source, false)?.enumerate() {
-        let record = next?.map_err(|bad| {
-            Error::invalid(format!(
-                "line {} of {}: {}",
-                bad.line,
-                source.file.display(),
-                bad.reason
-            ))
-        })?;
+        let record = next?.map_err(|bad| invalid_line(bad.line, &bad.reason))?;
         if position % keep_every == 0 {
-            keys.push(record.key);
+            let packed = tuple::parse(str::from_utf8(&record.key).unwrap_or_default())
+                .map_err(|error| invalid_line(record.line, &error.message))?;
+            keys.push(packed.unwrap_or(record.key));
         }
 
         // The number of keys is not known in advance. So whenever there are too many, drop every second one.
@@ -111,23 +128,18 @@ pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
         check_address(node, "--nodes")?;
     }
 
-    let mut split_keys = Vec::new();
+    let mut request = request_for_shards(args.shards.unwrap_or(1), args.sample_keys)?;
+    // --split-key can't be combined with --shards, so the request has no split keys yet.
     for key in &args.split_key {
-        split_keys.push(input::key(key, context.hex)?);
+        request.split_keys.push(input::key(key, context.hex)?);
     }
-    let sample_keys = match args.sample_keys {
-        Some(file) => sample_keys(file)?,
-        None => Vec::new(),
-    };
 
     // The node replaces 0 with its default.
     Ok(InitRequest {
         nodes,
-        split_keys,
-        shards: args.shards.unwrap_or(0),
-        sample_keys,
         replicas: args.replicas.unwrap_or(0),
         max_moves: args.max_moves,
+        ..request
     })
 }
 
@@ -161,4 +173,25 @@ pub async fn init(
     };
     let mut client = admin::connect(context, &first, deadline).await?;
     admin::message(client.init(request).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sample_keys_can_be_tuples() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let request = |content: &str| {
+            std::fs::write(file.path(), content).expect("written");
+            request_for_shards(2, Some(file.path().into()))
+        };
+
+        let sampled = request("(\"a\", 1)\nplain\n").expect("valid");
+        assert_eq!(sampled.sample_keys, [&b"\x02a\0\x15\x01"[..], b"plain"]);
+        assert_eq!((sampled.shards, sampled.split_keys.len()), (2, 0));
+
+        let error = request("plain\n(\"a\", \n").expect_err("a malformed tuple");
+        assert!(error.message.starts_with("line 2 of"), "{error}");
+    }
 }

@@ -63,10 +63,10 @@ pub struct Args {
     /// automatically.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// The number of shards of a new cluster. A single shard is fastest on one machine.
+    /// The number of shards of a new cluster, as in `kvorum cluster init`. A single shard is fastest on one machine.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
     shards: u32,
-    /// A file with sample keys, one per line. Each shard of a new cluster gets about the same number of them.
+    /// A file with sample keys or tuples, one per line. Each shard of a new cluster gets about the same number of them.
     #[arg(long, value_name = "FILE")]
     sample_keys: Option<PathBuf>,
     /// Use TLS, and check users. Missing certificates are created in DIR/certs. A cluster that has used TLS always
@@ -303,16 +303,10 @@ async fn bootstrap(
                 old.cluster_id
             )));
         }
-        let sample_keys = match &args.sample_keys {
-            Some(file) => init::sample_keys(file.clone())?,
-            None => Vec::new(),
-        };
         let nodes = nodes.iter().map(|node| node.entry.grpc.clone()).collect();
         let request = InitRequest {
             nodes,
-            shards: args.shards,
-            sample_keys,
-            ..InitRequest::default()
+            ..init::request_for_shards(args.shards, args.sample_keys.clone())?
         };
         init::init(context, request, context.deadline.max(MIN_INIT_TIMEOUT)).await?;
     }

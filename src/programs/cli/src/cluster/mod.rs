@@ -11,6 +11,7 @@ pub mod problems;
 pub mod protections;
 pub mod recover;
 pub mod shards;
+mod split_keys;
 pub mod status;
 pub mod supervise;
 
@@ -29,7 +30,7 @@ pub enum Command {
     /// Show the state and the number of replicas of each node, and which replicas will be moved next.
     Nodes,
     /// Show the range, replicas, size and load of each shard. `+` marks a replica that is still receiving its data.
-    Shards,
+    Shards(shards::ListArgs),
     /// Show the last decisions to move replicas or leaders, and their reasons.
     Events,
     /// Transfer the leaderships of a node to other nodes, for example before a restart.
@@ -65,7 +66,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Init(args) => init::run(context, args).await,
         Command::Local(args) => local::run(context, args).await,
         Command::Nodes => placement::nodes(context).await,
-        Command::Shards => shards::list(context).await,
+        Command::Shards(args) => shards::list(context, args).await,
         Command::Events => placement::events(context).await,
         Command::Drain(args) => placement::drain(context, args).await,
         Command::Activate(args) => placement::set_state(context, &args, NodeState::Active).await,

@@ -191,10 +191,10 @@ pub fn warnings(data: &SurvivingData) -> Vec<String> {
 /// Returns the start and the end of a range, as text.
 fn bounds(range: &KeyRange) -> [String; 2] {
     let end = match &range.end {
-        Some(end) => output::shard_bound(end),
+        Some(end) => output::shard_bound(end, false),
         None => "(end)".to_owned(),
     };
-    [output::shard_bound(&range.start), end]
+    [output::shard_bound(&range.start, false), end]
 }
 
 fn plan_text(data: &SurvivingData) -> Text {

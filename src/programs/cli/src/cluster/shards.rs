@@ -12,17 +12,29 @@ use crate::cluster::placement::{
 };
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
+use crate::objects::{self, ObjectExt};
 use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
 use crate::{input, progress};
+use kvorum_client::ShardInfo;
+use kvorum_protocol::convert;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
     GetPlacementReply, MergeShard, MoveReplica, PlacedShard, PlacementStep, Rebalance, SplitShard,
 };
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::codec::keyspace::{user_key, user_range};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 
 /// The number of polls in a row in which nothing must be moving before a command stops waiting. One poll is not
 /// enough, because the nodes report at slightly different times.
 const IDLE_POLLS: u32 = 3;
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster shards
+  kvorum cluster shards --key '(\"orders\", 42)'       the shard that contains this key
+
+The keyspaces are system, user-keys, indexes and sagas, in this order. Your keys are all in user-keys. FROM is \
+inclusive, and belongs to the first keyspace of a shard. TO is exclusive, and belongs to the last one.";
 
 const MOVE_EXAMPLES: &str = "\
 Examples:
@@ -49,6 +61,14 @@ Examples:
 
 The cluster also rebalances automatically. This command starts immediately, and works even if automatic changes are \
 paused (`kvorum cluster settings --max-moves 0`).";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = LIST_EXAMPLES)]
+pub struct ListArgs {
+    /// Only the shard that contains this key. The key need not exist, but the result is only reliable if you may read it.
+    #[arg(long, value_name = "KEY")]
+    key: Option<OsString>,
+}
 
 #[derive(clap::Args, Debug)]
 pub struct ChangeOptions {
@@ -104,11 +124,29 @@ pub struct RebalanceArgs {
     dry_run: bool,
 }
 
-pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
-    let placement = get(context).await?;
+pub async fn list(context: &CliContext, args: ListArgs) -> Result<Exit, CliError> {
+    let key = args
+        .key
+        .map(|key| input::key(&key, context.hex))
+        .transpose()?;
+    let mut placement = get(context).await?;
+    if let Some(key) = key {
+        let internal = user_key(&key);
+        placement
+            .shards
+            .retain(|shard| range_of(shard).contains(&internal));
+        if placement.shards.is_empty() {
+            return Err(Error::unavailable(format!(
+                "no shard reports the key {}, because a split or merge is in progress: try again",
+                output::key(&key, context.hex)
+            ))
+            .into());
+        }
+    }
+
     if context.output == OutputFormat::Json {
         for shard in &placement.shards {
-            print_line(shard_json(shard, &placement))?;
+            print_line(shard_json(shard, &placement, context.hex))?;
         }
         return Ok(Exit::Success);
     }
@@ -117,6 +155,7 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
         "SHARD",
         "FROM",
         "TO",
+        "KEYSPACE",
         "LEADER",
         "REPLICAS",
         "SIZE",
@@ -128,16 +167,21 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
         let learners = shard.learners.iter().map(|node| format!("+{node}"));
         let replicas = voters.chain(learners).join(",");
         let state = state_text(shard, &placement);
-        let [from, to, leader] =
-            output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
+        let [from, to, keyspace, leader] =
+            output::shard_cells(&range_of(shard), shard.leader, context.hex);
         let size = output::mebibytes(shard.size_bytes);
         let rate = or_dash(shard.requests_per_s);
         table.add_row(cells![
-            shard.id, from, to, leader, replicas, size, rate, state
+            shard.id, from, to, keyspace, leader, replicas, size, rate, state
         ]);
     }
     print_line(table)?;
     Ok(Exit::Success)
+}
+
+/// Returns the internal keys of a shard.
+fn range_of(shard: &PlacedShard) -> KeyRange {
+    KeyRange::new(shard.start.clone(), shard.end.clone())
 }
 
 fn state_text(shard: &PlacedShard, placement: &GetPlacementReply) -> String {
@@ -155,7 +199,10 @@ fn state_text(shard: &PlacedShard, placement: &GetPlacementReply) -> String {
     }
 }
 
-fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
+fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply, hex: bool) -> Value {
+    let range = range_of(shard);
+    let user_keys = range.intersect(&user_range(&KeyRange::all()));
+    let keys = user_keys.map(|keys| objects::range(&convert::user_range_of(&keys), hex));
     let is_changing = placement.moving.contains(&shard.id);
     let running: Vec<Value> = copies::of_shard(placement, shard.id)
         .into_iter()
@@ -167,6 +214,8 @@ fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
         "size_bytes": shard.size_bytes, "requests_per_s": shard.requests_per_s, "changing": is_changing,
         "last_error": (!shard.last_error.is_empty()).then_some(&shard.last_error), "copies": running,
     })
+    .with("keyspace", ShardInfo::keyspace_of(&range))
+    .with("keys", keys)
 }
 
 pub async fn move_replica(context: &CliContext, args: MoveArgs) -> Result<Exit, CliError> {

@@ -17,7 +17,7 @@ use kvorum_health::ProblemKind;
 use kvorum_placement::tolerated_failures;
 use kvorum_protocol::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
 use kvorum_server::http::status_json;
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -113,7 +113,7 @@ async fn report(context: &CliContext) -> Result<StatusReport> {
     let replication = Replication::count(&map, &statuses, placement.as_ref());
     let backup_age_ms = backup_age_ms(&statuses);
 
-    let mut text = text(&map, &statuses);
+    let mut text = text(&map, &statuses, context.hex);
     text.paragraph(problems::summary(&problems::of_nodes(
         &map.nodes, &statuses,
     )));
@@ -327,7 +327,7 @@ async fn report_without_map(context: &CliContext, map_error: Error) -> Result<St
     })
 }
 
-fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Text {
+fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>], hex: bool) -> Text {
     let mut nodes = output::table(&[
         "NODE", "ADDRESS", "HTTP", "ZONE", "VERSION", "STATE", "LEADS", "UPTIME", "ON DISK",
     ]);
@@ -357,15 +357,16 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Text {
         ]);
     }
 
-    let mut shards = output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS"]);
+    let mut shards = output::table(&["SHARD", "FROM", "TO", "KEYSPACE", "LEADER", "REPLICAS"]);
     for placement in &map.shards {
         let shard = placement.shard.clone().unwrap_or_default();
-        let [from, to, leader] =
-            output::shard_cells(&shard.start, shard.end.as_deref(), placement.leader);
+        let range = KeyRange::new(shard.start, shard.end);
+        let [from, to, keyspace, leader] = output::shard_cells(&range, placement.leader, hex);
         shards.add_row(cells![
             shard.id,
             from,
             to,
+            keyspace,
             leader,
             shard.replicas.iter().join(",")
         ]);

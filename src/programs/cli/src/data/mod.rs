@@ -10,3 +10,4 @@ pub mod put;
 pub mod scan;
 pub mod timestamp;
 pub mod verify;
+pub mod wait;

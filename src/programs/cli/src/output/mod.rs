@@ -1,5 +1,6 @@
 //! The output of commands, as text or as JSON.
 
+mod shards;
 mod streams;
 mod text;
 
@@ -9,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::ValueEnum;
 
 use kvorum_types::Record;
+pub use shards::{shard_bound, shard_cells};
 pub use streams::{
     BufferedOutput, ExactOutput, clear_screen, note, print_line, prompt, stderr_is_terminal,
     stdout, stdout_file, stdout_is_terminal, try_print_line,
@@ -43,19 +45,6 @@ pub fn key(key: &[u8], hex: bool) -> String {
     }
 }
 
-/// Formats the start or end key of a shard. The key begins with a keyspace byte, which is 0 for system rows
-/// and 1 for user keys.
-pub fn shard_bound(key: &[u8]) -> String {
-    match key {
-        [] => "start".to_owned(),
-        [0] => "system".to_owned(),
-        [0, rest @ ..] => format!("system {}", line_bytes(rest, false)),
-        [1] => "first key".to_owned(),
-        [1, rest @ ..] => self::key(rest, false),
-        other => format!("0x{}", hex::encode(other)),
-    }
-}
-
 /// Returns the text for a table cell: `-` if it would be empty.
 pub fn dash(text: &str) -> String {
     if text.is_empty() {
@@ -68,20 +57,6 @@ pub fn dash(text: &str) -> String {
 /// Formats a size in MiB for a table cell, rounded up.
 pub fn mebibytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1024 * 1024))
-}
-
-/// Returns the columns FROM, TO and LEADER of a table of shards.
-pub fn shard_cells(start: &[u8], end: Option<&[u8]>, leader: u64) -> [String; 3] {
-    let leader = if leader == 0 {
-        "none".to_owned()
-    } else {
-        leader.to_string()
-    };
-    [
-        shard_bound(start),
-        end.map_or_else(|| "end".to_owned(), shard_bound),
-        leader,
-    ]
 }
 
 /// Formats a value that may be unknown.

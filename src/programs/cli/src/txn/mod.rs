@@ -35,8 +35,11 @@ A script has one command per line:
   put KEY VALUE                  write a value
   put-with-ttl KEY VALUE TIME    write a value that is deleted after a time, such as 30m
   delete KEY                     delete a key
+  delete-prefix PREFIX           delete all keys with a prefix, atomically and without reading them
+  delete-range START END         delete all keys from START, inclusive, to END, exclusive
   add KEY [N]                    add N to a counter; the default is 1
   add-with-ttl KEY N TIME        add N, and let the counter expire unless it already has an expiry
+  add-within KEY N MIN MAX       add N, but fail unless the sum is from MIN to MAX; - means no bound
   scan [--prefix P] [--start K] [--end K] [--limit ROWS] [--reverse] [--keys-only]
   take [OPTIONS OF SCAN]         print and delete the first rows that no other transaction has locked;
                                  the limit is 1 by default, and at most 256
@@ -72,7 +75,7 @@ pub struct Args {
     /// The maximum number of attempts.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
-    /// A name for the transaction, used in error messages.
+    /// A name for the transaction, shown in errors, in the nodes' logs and by `kvorum locks`.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
 }
@@ -161,6 +164,10 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                 });
             }
             Command::Delete(key) => txn.delete(key)?,
+            Command::DeleteRange(range) => txn.delete_range(range.clone())?,
+            Command::AddWithin(key, delta, bounds) => {
+                txn.add_within(key, *delta, bounds.clone())?
+            }
             Command::Add(key, delta) => txn.add(key, *delta)?,
             Command::AddWithTtl(key, delta, ttl) => txn.add_with_expiry(key, *delta, *ttl)?,
             Command::Scan(options) => {

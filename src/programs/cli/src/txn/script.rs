@@ -1,6 +1,8 @@
 //! Parses the script of a transaction: one command per line. The module `words` has the rules for quoting.
 
 use std::ffi::{OsStr, OsString};
+use std::num::ParseIntError;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
@@ -12,7 +14,8 @@ use crate::input;
 use kvorum_client::ScanOptions;
 use kvorum_input_formats::words::{self, Word};
 use kvorum_protocol::validate;
-use kvorum_types::{Error, Result};
+use kvorum_types::counter::CounterBounds;
+use kvorum_types::{Error, KeyRange, Result};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Statement {
@@ -27,7 +30,9 @@ pub enum Command {
     Put(Bytes, Bytes),
     PutWithTtl(Bytes, Bytes, Duration),
     Delete(Bytes),
+    DeleteRange(KeyRange),
     Add(Bytes, i64),
+    AddWithin(Bytes, i64, RangeInclusive<i64>),
     AddWithTtl(Bytes, i64, Duration),
     Scan(ScanOptions),
     Lookup(lookup::Args),
@@ -45,7 +50,9 @@ impl Command {
                 | Self::PutWithTtl(..)
                 | Self::Take(_)
                 | Self::Delete(_)
+                | Self::DeleteRange(_)
                 | Self::Add(..)
+                | Self::AddWithin(..)
                 | Self::AddWithTtl(..)
         )
     }
@@ -76,6 +83,21 @@ enum ScriptLine {
     Delete {
         key: OsString,
     },
+    DeletePrefix {
+        prefix: OsString,
+    },
+    DeleteRange {
+        start: OsString,
+        end: OsString,
+    },
+    AddWithin {
+        key: OsString,
+        delta: i64,
+        #[arg(value_parser = |text: &str| counter_bound(text, i64::MIN))]
+        min: i64,
+        #[arg(value_parser = |text: &str| counter_bound(text, i64::MAX))]
+        max: i64,
+    },
     Add {
         key: OsString,
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
@@ -99,6 +121,15 @@ enum ScriptLine {
     ExpectAbsent {
         key: OsString,
     },
+}
+
+/// Parses a minimum or a maximum. `-` stands for `unbounded`.
+fn counter_bound(text: &str, unbounded: i64) -> Result<i64, ParseIntError> {
+    if text == "-" {
+        Ok(unbounded)
+    } else {
+        text.parse()
+    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -227,6 +258,28 @@ fn command(words: Vec<OsString>, text: &str, hex: bool) -> Result<Command> {
             Command::PutWithTtl(key, value, ttl)
         }
         ScriptLine::Delete { key } => Command::Delete(parse_key(&key)?),
+        ScriptLine::DeletePrefix { prefix } => {
+            if prefix.is_empty() {
+                return Err(Error::invalid(
+                    "an empty prefix would delete every key in the store. To do that, use `kvorum delete --all`",
+                ));
+            }
+            Command::DeleteRange(input::prefix_range(&prefix, hex)?)
+        }
+        ScriptLine::DeleteRange { start, end } => {
+            let range = KeyRange::new(input::bound(&start, hex)?, Some(input::bound(&end, hex)?));
+            validate::range(&range.start, range.end.as_deref())?;
+            Command::DeleteRange(range)
+        }
+        ScriptLine::AddWithin {
+            key,
+            delta,
+            min,
+            max,
+        } => {
+            CounterBounds::new(min..=max)?;
+            Command::AddWithin(parse_key(&key)?, delta, min..=max)
+        }
         ScriptLine::Add { key, delta } => Command::Add(parse_key(&key)?, delta),
         ScriptLine::AddWithTtl { key, delta, ttl } => {
             Command::AddWithTtl(parse_key(&key)?, delta, ttl)
@@ -257,7 +310,7 @@ fn usage_error(error: &clap::Error, line: &str) -> Error {
     let message = message.trim_start_matches("error: ");
     Error::invalid(format!(
         "{message}{remark}; the commands are get, put, delete, add, scan, lookup, expect, expect-absent, put-with-ttl, \
-         add-with-ttl and take: see `kvorum txn --help`"
+         add-with-ttl, add-within, delete-prefix, delete-range and take: see `kvorum txn --help`"
     ))
 }
 
@@ -323,6 +376,22 @@ mod tests {
         let add = Command::AddWithTtl("k".into(), -1, Duration::from_secs(60));
         assert!(add.writes());
         assert_eq!(commands("add-with-ttl k -1 1m"), [(1, add)]);
+    }
+
+    #[test]
+    fn scripts_delete_ranges_and_bound_their_additions() {
+        let prefix = Command::DeleteRange(KeyRange::prefix("a/"));
+        let range = Command::DeleteRange(KeyRange::new("a", Some("b".into())));
+        let add = Command::AddWithin("k".into(), -1, -5..=i64::MAX);
+        assert!(prefix.writes() && add.writes());
+        assert_eq!(
+            commands("delete-prefix a/\ndelete-range a b\nadd-within k -1 -5 -"),
+            [(1, prefix), (2, range), (3, add)]
+        );
+        assert_invalid("delete-prefix ''", &["line 1", "every key"]);
+        assert_invalid("delete-range b a", &["line 1", "reversed"]);
+        assert_invalid("add-within k 1 5 4", &["line 1", "minimum 5"]);
+        assert_invalid("add-within k 1 0", &["line 1", "MAX"]);
     }
 
     #[test]
