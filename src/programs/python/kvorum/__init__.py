@@ -9,8 +9,12 @@ for activities.
 """
 
 from . import _process, aio, testing, tuples
+from ._activity_types import HotKey, HotKeys, KeyRange, LockInfo, LockList, ShardInfo, SizeEstimate
+from ._blocking._activity import Activity
 from ._blocking._calls import Stream
-from ._blocking._client import Client, Consumer, connect
+from ._blocking._client import Client, connect
+from ._blocking._cluster import ClusterInfo
+from ._blocking._consumer import Consumer
 from ._blocking._indexes import Indexes, Query
 from ._blocking._leases import Leases
 from ._blocking._sagas import Sagas, SagaWorker
@@ -45,6 +49,7 @@ from .errors import (
     Error,
     IncompleteResultsWarning,
     InvalidError,
+    OutOfBoundsError,
     StepFailure,
     TooOldError,
     UnavailableError,
@@ -52,8 +57,10 @@ from .errors import (
 )
 
 __all__ = [
+    "Activity",
     "Change",
     "Client",
+    "ClusterInfo",
     "Committed",
     "ConflictError",
     "Consumer",
@@ -64,14 +71,20 @@ __all__ = [
     "Error",
     "Event",
     "Expiry",
+    "HotKey",
+    "HotKeys",
     "IncompleteResultsWarning",
     "IndexProgress",
     "IndexStatus",
     "Indexes",
     "InvalidError",
     "Key",
+    "KeyRange",
     "Lease",
     "Leases",
+    "LockInfo",
+    "LockList",
+    "OutOfBoundsError",
     "Payload",
     "Query",
     "QueryItem",
@@ -80,7 +93,9 @@ __all__ = [
     "Saga",
     "SagaWorker",
     "Sagas",
+    "ShardInfo",
     "Since",
+    "SizeEstimate",
     "StepFailure",
     "Stream",
     "Table",

@@ -7,8 +7,11 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, cast
 
 from . import _json, _native
+from ._activity_types import HotKey, HotKeys, KeyRange, LockInfo, LockList, ShardInfo
 from ._json import Scalar
 from ._types import Change, DeadLetter, Event, Expiry, IndexProgress, Key, Payload, QueryItem, Record, Value
+
+MAX_NATIVE_MS = 2**64 - 1
 
 
 def wrong_type(name: str, expected: str, actual: object) -> TypeError:
@@ -57,7 +60,7 @@ def expiry(lease: int | None, ttl_s: float | None, when: Expiry | None) -> tuple
     if sum(given is not None for given in (lease, ttl_s, when)) > 1:
         raise ValueError("a key can have only one of lease, ttl_s and expiry")
     if ttl_s is not None:
-        when = timedelta(milliseconds=milliseconds("ttl_s", ttl_s))
+        return False, ttl_ms(ttl_s)
     if when is None:
         return None
     if not isinstance(when, (datetime, timedelta)):
@@ -70,9 +73,21 @@ def expiry(lease: int | None, ttl_s: float | None, when: Expiry | None) -> tuple
     return isinstance(when, datetime), math.ceil(span / timedelta(milliseconds=1))
 
 
-def milliseconds(name: str, seconds: float) -> int:
+def _check_seconds(name: str, seconds: float) -> None:
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
         raise wrong_type(name, "a number of seconds", seconds)
+
+
+def ttl_ms(ttl_s: float) -> int:
+    """Converts the time to live of a key or a lease. The Rust client checks its limits."""
+    _check_seconds("ttl_s", ttl_s)
+    if not 0 <= ttl_s < math.inf:
+        raise ValueError(f"ttl_s is {ttl_s}, but must be a positive, finite number of seconds")
+    return math.ceil(min(ttl_s * 1000, MAX_NATIVE_MS))
+
+
+def milliseconds(name: str, seconds: float) -> int:
+    _check_seconds(name, seconds)
     if not 0 <= seconds <= 1e9:
         raise ValueError(f"{name} is {seconds}, but must be from 0 to 1e9 seconds")
     return math.ceil(seconds * 1000)
@@ -114,6 +129,30 @@ def record(native: Any) -> Record | None:
 def index_progress(fields: dict[str, Any]) -> IndexProgress:
     row = fields.pop("halted_at")
     return IndexProgress(**fields, halted_at=None if row is None else DeadLetter(*row))
+
+
+def _optional_range(fields: dict[str, Any] | None) -> KeyRange | None:
+    return None if fields is None else KeyRange(**fields)
+
+
+def _lock(fields: dict[str, Any]) -> LockInfo:
+    locked = _optional_range(fields.pop("range"))
+    return LockInfo(**fields, range=locked)
+
+
+def lock_list(fields: dict[str, Any]) -> LockList:
+    locks = [_lock(lock) for lock in fields.pop("locks")]
+    return LockList(**fields, locks=locks)
+
+
+def hot_keys(fields: dict[str, Any]) -> HotKeys:
+    reads, writes, conflicts = ([HotKey(**hot) for hot in fields[use]] for use in ("reads", "writes", "conflicts"))
+    return HotKeys(reads, writes, conflicts, fields["unreachable_nodes"])
+
+
+def shard(fields: dict[str, Any]) -> ShardInfo:
+    stored = _optional_range(fields.pop("keys"))
+    return ShardInfo(**fields, keys=stored)
 
 
 def event(kind: Any, ts: int, changes: list[Any], cursor: bytes) -> Event:

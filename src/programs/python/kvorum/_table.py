@@ -51,6 +51,7 @@ class TablePage(Generic[K, V]):
     halted: str | None
     dead_letters: int
     total_hits: int | None
+    position: bytes | None = None
 
 
 class Table(Generic[K, V]):

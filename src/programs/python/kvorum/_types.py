@@ -154,6 +154,9 @@ class QueryPage:
     """The number of rows that could not be indexed. They affect the page only with `allow_incomplete`."""
     total_hits: int | None
     """The exact number of items on all pages, if the query is a search."""
+    position: bytes | None = None
+    """Pass this as `after` to a later query, to continue without missing a row. `None` unless the items are rows in
+    commit order. If a page with a token has none, that of the previous page still applies."""
 
 
 @dataclass(frozen=True, slots=True)

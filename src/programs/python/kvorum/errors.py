@@ -56,6 +56,13 @@ class DuplicateError(InvalidError):
     """The key that has the value. `None` if the caller may not read it, or if the error is from `Indexes.ensure`."""
 
 
+class OutOfBoundsError(InvalidError):
+    """An addition would have passed its `min` or `max`. Nothing was written, and a transaction is not retried."""
+
+    key: bytes
+    """The key of the counter."""
+
+
 class TooOldError(Error):
     """The requested versions or changes are no longer stored. Read at a later timestamp, or subscribe with a scan."""
 
@@ -67,7 +74,7 @@ class TooOldError(Error):
 class DeniedError(Error):
     """The credentials are wrong, a permission is missing, or the caller no longer owns the consumer or task.
 
-    A commit also raises this if its workflow or activity is not running.
+    A transaction also raises this after `Activity.cancel`, or if its workflow or activity is not running.
     """
 
     kind = "denied"
@@ -104,7 +111,11 @@ _BY_KIND = {cls.kind: cls for cls in Error.__subclasses__()} | {"moved": Unavail
 
 def _from_native(kind: str, message: str, attributes: dict[str, Any]) -> Error:
     """Creates the exception for an error of the Rust client. The native module calls this."""
-    error_class = DuplicateError if "other_key" in attributes else _BY_KIND.get(kind, Error)
+    error_class = _BY_KIND.get(kind, Error)
+    if "other_key" in attributes:
+        error_class = DuplicateError
+    elif attributes.get("reason") == "out_of_bounds":
+        error_class = OutOfBoundsError
     error = error_class(message)
     if attributes.get("value") is not None:
         attributes["value"] = _json.loads(attributes["value"])

@@ -9,6 +9,7 @@ use kvorum::client::{Expect, KeyWait, Lease, LeaseId, Timestamp};
 use kvorum::types::KeyRange;
 use pyo3::prelude::*;
 
+use crate::activity::{HotKeysKeywords, LockListKeywords, ShardKeywords};
 use crate::call::NativeCall;
 use crate::changes::{self, NativeConsumer};
 use crate::connection::{ClientHandle, closed_error};
@@ -79,7 +80,7 @@ impl NativeClient {
     }
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
-        let values = convert::parameters(values)?;
+        let values = convert::lookup_value(values)?;
         self.0.call(|client| async move {
             let row = client.lookup(&index, values).await?;
             Ok(row.map(convert::row))
@@ -154,10 +155,24 @@ impl NativeClient {
         })
     }
 
-    fn add(&self, key: Vec<u8>, delta: i64, expiry: convert::ExpiryTuple) -> PyResult<NativeCall> {
+    fn add(
+        &self,
+        key: Vec<u8>,
+        delta: i64,
+        min: Option<i64>,
+        max: Option<i64>,
+        expiry: convert::ExpiryTuple,
+    ) -> PyResult<NativeCall> {
         self.0.call(|client| async move {
             let expiry = convert::expiry(expiry);
-            let done = client.add_with_expiry(key, delta, expiry).await?;
+            let done = match convert::counter_bounds(min, max) {
+                Some(bounds) => {
+                    client
+                        .add_within_with_expiry(key, delta, bounds, expiry)
+                        .await?
+                }
+                None => client.add_with_expiry(key, delta, expiry).await?,
+            };
             Ok((done.value, done.commit_ts.0))
         })
     }
@@ -189,6 +204,7 @@ impl NativeClient {
         &self,
         read_only: bool,
         max_attempts: Option<u32>,
+        label: Option<String>,
     ) -> PyResult<(NativeStream, NativeCall)> {
         let (body, attempts) = self.0.with(|_| Ok(PythonCallback::channel()))?;
         let commit = self.0.spawn(|client| {
@@ -197,6 +213,9 @@ impl NativeClient {
                 .max_attempts(max_attempts.unwrap_or(u32::MAX));
             if read_only {
                 transaction = transaction.read_only();
+            }
+            if let Some(label) = label {
+                transaction = transaction.label(label);
             }
             txn::run(transaction, body)
         })?;
@@ -301,6 +320,48 @@ impl NativeClient {
             Ok(query.map(InRuntime::new))
         })?;
         Ok(NativeQuery(query?))
+    }
+
+    fn locks(&self, range: RangeTuple) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            let locks = client.activity().locks(convert::key_range(range)).await?;
+            Ok(LockListKeywords::from(locks))
+        })
+    }
+
+    fn cancel_transaction(&self, id: String) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            Ok(LockListKeywords::from(client.activity().cancel(&id).await?))
+        })
+    }
+
+    fn hot_keys(&self, range: RangeTuple, limit: u32) -> PyResult<NativeCall> {
+        let range = convert::key_range(range);
+        self.0.spawn(|client| async move {
+            let hot = client.activity().hot_keys(range, limit).await?;
+            Ok(HotKeysKeywords::from(hot))
+        })
+    }
+
+    fn estimate_size(&self, range: RangeTuple) -> PyResult<NativeCall> {
+        let range = convert::key_range(range);
+        self.0.spawn(|client| async move {
+            let size = client.activity().estimate_size(range).await?;
+            Ok((size.keys, size.size_bytes))
+        })
+    }
+
+    fn shards(&self) -> PyResult<NativeCall> {
+        self.0.spawn(|client| {
+            let shards = client.cluster().shards();
+            shards.map_ok(ShardKeywords::from).try_collect::<Vec<_>>()
+        })
+    }
+
+    fn shard_of(&self, key: Vec<u8>) -> PyResult<NativeCall> {
+        self.0.spawn(|client| async move {
+            Ok(ShardKeywords::from(client.cluster().shard_of(key).await?))
+        })
     }
 
     fn grant_lease(&self, ttl_ms: u64) -> PyResult<NativeCall> {

@@ -1,9 +1,11 @@
 //! Conversions between the types of the client library and plain Python values.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use kvorum::client::{Expiry, JsonValue, Record, Row, SagaStart, ScanOptions};
+use kvorum::types::KeyRange;
 use kvorum::{Error, ErrorKind};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
@@ -43,7 +45,7 @@ pub fn exception(error: Error) -> PyErr {
         if let Some(oldest) = error.oldest {
             attributes.set_item("oldest", oldest.0)?;
         }
-        if error.kind == ErrorKind::Conflict
+        if (error.kind == ErrorKind::Conflict || error.is_out_of_bounds())
             && let Some(conflict) = &error.conflict
         {
             attributes.set_item("key", conflict.key.clone())?;
@@ -75,6 +77,24 @@ pub fn exception(error: Error) -> PyErr {
 pub fn parameters(json: &str) -> PyResult<Vec<JsonValue>> {
     serde_json::from_str(json)
         .map_err(|error| PyValueError::new_err(format!("a parameter is invalid: {error}")))
+}
+
+/// Parses a JSON array with the values of a lookup. A single value is sent without an array, as a Rust program sends it,
+/// so that the same values are within the size limit.
+pub fn lookup_value(json: &str) -> PyResult<JsonValue> {
+    let mut values = parameters(json)?;
+    if values.len() == 1 && !matches!(values[0], JsonValue::Array(_)) {
+        return Ok(values.remove(0));
+    }
+    Ok(JsonValue::Array(values))
+}
+
+/// Returns the sums that an addition allows, or `None` if it has no bounds.
+pub fn counter_bounds(min: Option<i64>, max: Option<i64>) -> Option<RangeInclusive<i64>> {
+    if min.is_none() && max.is_none() {
+        return None;
+    }
+    Some(min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX))
 }
 
 /// Returns the variant of an enum that has the name `wanted`.
@@ -163,6 +183,16 @@ pub fn row(row: Row) -> RecordTuple {
 /// A prefix, a start and an end. It selects the keys that have the prefix and are between the bounds. The end is exclusive,
 /// and `None` if there is none.
 pub type RangeTuple = (Vec<u8>, Vec<u8>, Option<Vec<u8>>);
+
+/// Returns the selected keys as one range, which can be empty. Reversed bounds are passed on unchanged.
+pub fn key_range((prefix, start, end): RangeTuple) -> KeyRange {
+    let bounds = KeyRange::new(start, end.map(Bytes::from));
+    if bounds.is_empty() {
+        return bounds;
+    }
+    let selected = bounds.intersect(&KeyRange::prefix(prefix));
+    selected.unwrap_or_else(|| KeyRange::new(bounds.start.clone(), Some(bounds.start)))
+}
 
 pub fn scan_options(
     (prefix, start, end): RangeTuple,

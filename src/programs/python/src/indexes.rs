@@ -82,6 +82,8 @@ pub struct QueryKeywords {
     /// The index must contain all writes up to this timestamp. 0 for no such requirement.
     at_least: u64,
     page_size: u32,
+    /// The position after which rows in commit order start. Empty for the first row.
+    after: Vec<u8>,
 }
 
 impl QueryKeywords {
@@ -124,6 +126,7 @@ impl QueryKeywords {
             .filter(Filter::bind(self.filter, parameters))
             .freshness(freshness)
             .at_least(Timestamp(self.at_least))
+            .after(self.after)
             .limit(self.page_size))
     }
 }
@@ -160,6 +163,8 @@ struct PageTuple(
     u64,
     /// The total hits of a search.
     Option<u64>,
+    /// The position at which a later query can continue.
+    Option<Bytes>,
 );
 
 /// An element of a query's stream. Python receives a string for a warning, and a tuple for a result.
@@ -210,6 +215,7 @@ impl NativeQuery {
                 page.halted,
                 page.dead_letters,
                 page.total_hits,
+                page.position,
             ))
         })
     }

@@ -13,6 +13,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // The simulation doesn't run this crate.
 
+mod activity;
 mod call;
 mod changes;
 mod client;

@@ -81,7 +81,7 @@ impl NativeTxn {
     }
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
-        let values = convert::parameters(values)?;
+        let values = convert::lookup_value(values)?;
         self.0
             .call(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
     }
@@ -135,9 +135,19 @@ impl NativeTxn {
         self.0.with(|txn| txn.delete_range(range))
     }
 
-    fn add(&self, key: &[u8], delta: i64, expiry: convert::ExpiryTuple) -> PyResult<()> {
-        self.0
-            .with(|txn| txn.add_with_expiry(key, delta, convert::expiry(expiry)))
+    fn add(
+        &self,
+        key: &[u8],
+        delta: i64,
+        min: Option<i64>,
+        max: Option<i64>,
+        expiry: convert::ExpiryTuple,
+    ) -> PyResult<()> {
+        let expiry = convert::expiry(expiry);
+        self.0.with(|txn| match convert::counter_bounds(min, max) {
+            Some(bounds) => txn.add_within_with_expiry(key, delta, bounds, expiry),
+            None => txn.add_with_expiry(key, delta, expiry),
+        })
     }
 
     fn start_saga(&self, start: SagaStartTuple) -> PyResult<()> {

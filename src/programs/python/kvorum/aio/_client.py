@@ -9,7 +9,10 @@ from .. import _convert, _native
 from .._json import Scalar
 from .._table import K, Table, V
 from .._types import Committed, Event, Expiry, Key, Record, Since, Value, Written
+from ._activity import Activity
 from ._calls import Stream, finish
+from ._cluster import ClusterInfo
+from ._consumer import Consumer
 from ._indexes import Indexes, Query
 from ._leases import Leases
 from ._sagas import Sagas
@@ -107,6 +110,8 @@ class Client:
     integer that doesn't fit its native type, such as a negative timestamp, raises `OverflowError`.
 
     Attributes:
+        activity: The calls for locks, hot keys and sizes.
+        cluster: The calls for shards.
         indexes: The calls that create, inspect and delete indexes.
         leases: The calls for keys with a time to live.
         sagas: The calls for sagas and their workers.
@@ -116,6 +121,7 @@ class Client:
         if not isinstance(native, _native.Client):
             raise TypeError("call kvorum.connect() or kvorum.aio.connect() to create a client")
         self._native = native
+        self.activity, self.cluster = Activity(native), ClusterInfo(native)
         self.indexes, self.leases, self.sagas = Indexes(native), Leases(native), Sagas(native)
 
     async def close(self) -> None:
@@ -278,8 +284,8 @@ class Client:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease. The key is deleted when the lease ends. Any put without a lease detaches the key
                 from its lease.
-            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is absent
-                for every read and condition. `add` keeps the time; other writes replace it.
+            ttl_s: The time to live in seconds, from 0.001 s to 100 years, counted from the commit. An expired key is
+                absent for every read and condition. `add` keeps the time; other writes replace it.
             expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
@@ -347,23 +353,33 @@ class Client:
         return Written(*await finish(self._native.delete_range(_convert.key(start), high)))
 
     async def add(
-        self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+        self,
+        key: Key,
+        delta: int,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
     ) -> Written[int]:
         """Atomically adds to a counter, and returns the sum.
 
         Args:
             key: The key of a counter: a signed 64-bit integer, stored as decimal text. A missing key counts as 0.
             delta: A signed 64-bit integer.
+            min, max: The inclusive bounds of the sum.
             ttl_s, expiry: As for `put`, but they apply only if the counter has no expiry yet.
 
         Raises:
             UndeterminedError: The addition may have taken effect, or may still do so. Repeating it could add twice. If
                 you need safe retries, add in a transaction with a marker key; see `transact`.
             UnavailableError, ConflictError: The shard was unavailable, or the key stayed locked. Nothing was written.
-            InvalidError: The value is not a counter, the sum overflows, or the key is empty or too long.
-            OverflowError: `delta` doesn't fit into 64 bits.
+            OutOfBoundsError: The sum would be below `min` or above `max`. Nothing was written.
+            InvalidError: The value is not a counter, the sum overflows, `min` is above `max`, or the key is invalid.
+            OverflowError: `delta` or a bound doesn't fit into 64 bits.
         """
-        return Written(*await finish(self._native.add(_convert.key(key), delta, _convert.expiry(None, ttl_s, expiry))))
+        when = _convert.expiry(None, ttl_s, expiry)
+        return Written(*await finish(self._native.add(_convert.key(key), delta, min, max, when)))
 
     async def compare_and_swap(
         self,
@@ -396,7 +412,12 @@ class Client:
         return Written(*await finish(self._native.compare_and_swap(_convert.key(key), old, new, when)))
 
     async def transact(
-        self, body: Callable[[Txn], Awaitable[T]], *, read_only: bool = False, max_attempts: int | None = None
+        self,
+        body: Callable[[Txn], Awaitable[T]],
+        *,
+        read_only: bool = False,
+        max_attempts: int | None = None,
+        label: str | None = None,
     ) -> Committed[T]:
         """Runs `body` as a strictly serializable transaction over any keys. `Txn` lists the limits.
 
@@ -408,6 +429,7 @@ class Client:
             body: A function that takes a `Txn`. It is a coroutine function in `kvorum.aio`, and a plain one otherwise.
             read_only: Whether to reject writes and locks with `InvalidError`. Such a transaction never conflicts.
             max_attempts: The maximum number of attempts, at least 1. By default, only the deadline limits them.
+            label: A name that appears in errors, in the logs of nodes, and in `Activity.locks`. Nodes keep 128 bytes.
 
         Returns:
             The result of `body`, the commit timestamp and the number of attempts.
@@ -419,10 +441,11 @@ class Client:
             UnavailableError: The transaction could not commit before the deadline. Nothing was written.
             DuplicateError: The write would violate a unique index.
             InvalidError, DeniedError: The commit was rejected, as described at the methods of `Txn`.
+            DeniedError: The transaction was cancelled with `Activity.cancel`. Nothing was written.
         """
         if not callable(body):
             raise _convert.wrong_type("the body of a transaction", "a function", body)
-        return await run_attempts(body, *self._native.transact(read_only, max_attempts))
+        return await run_attempts(body, *self._native.transact(read_only, max_attempts, label))
 
     def query(
         self,
@@ -440,6 +463,7 @@ class Client:
         allow_incomplete: bool = False,
         at_least: int = 0,
         page_size: int = 100,
+        after: bytes | None = None,
     ) -> Query:
         """Returns a query, such as `query("players", "team = ? and score >= ?", team, 10)`.
 
@@ -465,6 +489,8 @@ class Client:
                 the index has halted. Otherwise, such a query raises an `InvalidError` that names the row.
             at_least: A commit timestamp, such as that of another process's write, for which the query also waits.
             page_size: The maximum number of items in a page, from 1 to 10,000. It doesn't limit the whole result.
+            after: A `QueryPage.position`, which never expires. Only later rows are returned. The index needs an
+                ascending field `commit-ts`, and the filter one value for each field before it.
 
         Raises:
             ValueError: An aggregate or `freshness` is unknown, or a parameter is NaN or infinite.
@@ -483,6 +509,7 @@ class Client:
             "allow_incomplete": allow_incomplete,
             "at_least": at_least,
             "page_size": page_size,
+            "after": b"" if after is None else after,
         }
         return Query(lambda: self._native.query(index, options))
 
@@ -534,7 +561,7 @@ class Client:
             raise TimeoutError(f"no change of the key {key!r} was seen within {timeout_s} s: call again to keep waiting")
         return _convert.record(record)
 
-    async def consumer(self, name: str, *prefixes: Key, since: Since = "now", reset: bool = False) -> "Consumer":
+    async def consumer(self, name: str, *prefixes: Key, since: Since = "now", reset: bool = False) -> Consumer:
         """Opens or creates a named subscription whose cursor the cluster stores.
 
         Programs that opened the same consumer earlier can no longer acknowledge events.
@@ -553,31 +580,3 @@ class Client:
         """
         ranges = [_convert.key_range(prefix) for prefix in prefixes]
         return Consumer(await finish(self._native.consumer(name, ranges, since, reset)))
-
-
-class Consumer:
-    """A named position in the changelog, from `Client.consumer`.
-
-    Each iteration starts after the last acknowledged event, so unacknowledged events are delivered again. Iterating
-    raises the errors of `Client.subscribe`. After `TooOldError`, reopen it with `since="scan"` and `reset=True`.
-    """
-
-    def __init__(self, native: _native.Consumer) -> None:
-        self._native = native
-
-    def __aiter__(self) -> Stream[Event]:
-        return Stream(self._native.subscribe(), _convert.event)
-
-    async def acknowledge(self, cursor: bytes) -> None:
-        """Durably records that an event and all earlier ones have been processed.
-
-        Args:
-            cursor: The `Event.cursor` of that event.
-
-        Raises:
-            UndeterminedError: The cursor may have been stored. It is safe to continue, and acknowledge a later event.
-            DeniedError: The consumer has been opened again, for example by another program. Stop processing.
-            InvalidError: The cursor is malformed or precedes the last acknowledged one, or the consumer was deleted.
-            TooOldError: The cursor is from another cluster.
-        """
-        await finish(self._native.acknowledge(cursor))

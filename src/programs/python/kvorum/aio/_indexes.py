@@ -44,7 +44,8 @@ class Indexes:
                 other kinds aggregate the rows that have the same fields.
             prefix: The prefix of the keys to index. A tuple selects whole elements.
             on: 1 to 8 fields as `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`, such as `$.email nocase` or
-                `$.score:number desc`. One of them can be a list of up to 1,000 elements, such as `$.tags[*]`.
+                `$.score:number desc`. One of them can be a list of up to 1,000 elements, such as `$.tags[*]`. The
+                source `commit-ts` is the row's commit timestamp, and has the name `commit_ts`.
             filter: Makes the index partial: it contains only the rows that match, such as `deleted_at = null`. Besides
                 the index's fields, the filter can use other top-level members and JSON paths. At most 2 KiB.
             measure: The field to aggregate. Required for `sum`, `min` and `max`, and not allowed otherwise.

@@ -18,14 +18,14 @@ class Leases:
         """Creates a lease, which expires unless it is renewed with `keep_alive` or `hold`.
 
         Args:
-            ttl_s: The time to live in seconds, from 1 to 1e9.
+            ttl_s: The time to live in seconds, from 1 to 9e9.
 
         Raises:
             UndeterminedError: A lease may have been created. Repeating the call is safe: the unused lease expires.
-            InvalidError: `ttl_s` is less than 1, or the cluster has reached its limit of 250,000 leases.
-            ValueError: `ttl_s` is negative, NaN or greater than 1e9.
+            InvalidError: `ttl_s` is outside its limits, or the cluster has reached its limit of 250,000 leases.
+            ValueError: `ttl_s` is negative, NaN or infinite.
         """
-        return Lease(*await finish(self._native.grant_lease(_convert.milliseconds("ttl_s", ttl_s))))
+        return Lease(*await finish(self._native.grant_lease(_convert.ttl_ms(ttl_s))))
 
     async def get(self, id: int) -> Lease | None:
         """Returns a lease without renewing it, or `None` if it has ended or never existed.

@@ -121,10 +121,17 @@ class TableClient(_IndexedTableReader[K, V]):
         return Written(committed.value, committed.commit_ts)
 
     async def add(
-        self: "TableClient[K, int]", key: K, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+        self: "TableClient[K, int]",
+        key: K,
+        delta: int,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
     ) -> Written[int]:
         """Adds to a value in a table of integers, like `Client.add`."""
-        return await self._source.add(self._table.key(key), delta, ttl_s=ttl_s, expiry=expiry)
+        return await self._source.add(self._table.key(key), delta, min=min, max=max, ttl_s=ttl_s, expiry=expiry)
 
     async def delete(self, key: K) -> Written[bool]:
         """Deletes a row, like `Client.delete`. The result is true if it existed."""
@@ -209,10 +216,17 @@ class TableTxn(_IndexedTableReader[K, V]):
         return value
 
     def add(
-        self: "TableTxn[K, int]", key: K, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None
+        self: "TableTxn[K, int]",
+        key: K,
+        delta: int,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
     ) -> None:
         """Adds to a value in a table of integers without reading it, like `Txn.add`."""
-        self._source.add(self._table.key(key), delta, ttl_s=ttl_s, expiry=expiry)
+        self._source.add(self._table.key(key), delta, min=min, max=max, ttl_s=ttl_s, expiry=expiry)
 
     def delete(self, key: K) -> None:
         """Deletes a row when the transaction commits. The row need not exist."""
@@ -258,4 +272,6 @@ class TableQuery(Generic[K, V]):
         """Returns one page, like `Query.page`."""
         page = await self._query.page(token)
         items = [self._table._item(item) for item in page.items]
-        return TablePage(items, page.watermark, page.next_token, page.halted, page.dead_letters, page.total_hits)
+        return TablePage(
+            items, page.watermark, page.next_token, page.halted, page.dead_letters, page.total_hits, page.position
+        )

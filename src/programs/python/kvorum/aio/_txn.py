@@ -7,6 +7,7 @@ from .. import _convert, _native
 from .._json import Scalar
 from .._table import K, Table, V
 from .._types import Committed, Expiry, Key, Record, Value
+from ..errors import UnavailableError
 from ._calls import Stream, finish
 from ._driver import invoke
 from ._tables import TableSnapshot, TableTxn
@@ -65,7 +66,7 @@ class Txn:
             ConflictError: There is a deadlock, or a locked key has changed since the earlier reads. Let it propagate:
                 the transaction is retried.
             InvalidError: The transaction is read-only, or has already locked 256 keys.
-            DeniedError: The caller may not write the key.
+            DeniedError: The caller may not write the key, or the transaction was cancelled.
             Error: As for `get`.
         """
         return (await self.get_many_for_update([key]))[0]
@@ -194,8 +195,8 @@ class Txn:
             value: A string or bytes, of at most 2 MiB. A string is encoded as UTF-8.
             lease: The id of a lease that was granted before the transaction's first read. The key is deleted when the
                 lease ends. The commit raises `InvalidError` if the lease doesn't exist.
-            ttl_s: The time to live in seconds, from 0.001 to 1e9, counted from the commit. An expired key is absent
-                for every read and condition. `add` keeps the time; other writes replace it.
+            ttl_s: The time to live in seconds, from 0.001 s to 100 years, counted from the commit. An expired key is
+                absent for every read and condition. `add` keeps the time; other writes replace it.
             expiry: When the key expires. Pass `Record.expiry` to keep a key's time.
 
         Raises:
@@ -254,20 +255,33 @@ class Txn:
         """
         self._native.delete_range(_convert.key(start), None if end is None else _convert.key(end))
 
-    def add(self, key: Key, delta: int, *, ttl_s: float | None = None, expiry: Expiry | None = None) -> None:
+    def add(
+        self,
+        key: Key,
+        delta: int,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> None:
         """Adds to a counter when the transaction commits. It doesn't read the key, so additions don't conflict.
 
         Args:
             key: The key of a counter: a signed 64-bit integer, stored as decimal text. A missing key counts as 0.
             delta: A signed 64-bit integer.
+            min, max: The inclusive bounds of the sum, which the commit checks against the newest value. A later put or
+                deletion of the key replaces the addition with its bounds.
             ttl_s, expiry: As for `put`, but they apply only if the counter has no expiry yet.
 
         Raises:
-            InvalidError: As for `put`. Also, from this call or the commit, if the value is not a counter or the sum
-                overflows.
-            OverflowError: `delta` doesn't fit into 64 bits.
+            OutOfBoundsError: From this call or the commit, if the sum would be below `min` or above `max`. The
+                transaction is not retried.
+            InvalidError: As for `put`, or `min` is above `max`. Also, from this call or the commit, if the value is not
+                a counter or the sum overflows.
+            OverflowError: `delta` or a bound doesn't fit into 64 bits.
         """
-        self._native.add(_convert.key(key), delta, _convert.expiry(None, ttl_s, expiry))
+        self._native.add(_convert.key(key), delta, min, max, _convert.expiry(None, ttl_s, expiry))
 
     def start_saga(
         self, name: str, id: str, input: object = None, *, attributes: Mapping[str, str] | None = None
@@ -393,19 +407,29 @@ async def run_attempts(
     body: Callable[[Txn], Awaitable[T]], attempts: _native.Stream, commit: _native.Call[tuple[int, int] | None]
 ) -> Committed[T]:
     """Executes the attempts of a transaction. The Rust client commits them, and decides whether to retry."""
+    timeout: UnavailableError | None = None
     try:
         # The stream has one item for each attempt. The responder tells the Rust client whether to commit it.
         while requested := await finish(attempts.next(1)):
             [(txn, responder)] = requested
+            timeout = None
             try:
                 value = await invoke(body, Txn(txn))
                 responder.succeed(b"")
             except Exception as error:
                 # There may still be another attempt, for example after a deadlock.
                 failure = error
+                # Once the Rust client has ended the attempt, its own error is the more precise one.
+                if isinstance(error, UnavailableError) and responder.is_awaited():
+                    timeout = error
             finally:
                 responder.abandon()
         committed = await finish(commit)
+    except UnavailableError:
+        # If the deadline has interrupted a call of the body, that call's error says what it was waiting for.
+        if timeout is not None:
+            raise timeout from None
+        raise
     finally:
         attempts.close()
     # Without a commit or an error of its own, the transaction has ended with the exception of the last attempt.
