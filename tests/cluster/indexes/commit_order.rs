@@ -13,7 +13,9 @@ fn trail() -> IndexSpec {
 }
 
 fn of_tenant(client: &Client, tenant: &str) -> IndexQuery {
-    client.query("trail").filter(kvorum::client::field("tenant").eq(tenant))
+    client
+        .query("trail")
+        .filter(kvorum::client::field("tenant").eq(tenant))
 }
 
 /// Reads one page after `position`, and advances it.
@@ -55,34 +57,71 @@ async fn a_reader_gets_each_row_of_concurrent_writers_once_and_in_commit_order()
         (position, seen)
     };
     let both = async { tokio::join!(try_join_all((0..8).map(write)), read) };
-    let (written, (mut position, seen)) = tokio::time::timeout(crate::support::TIMEOUT, both).await.expect("no row is missed");
+    let (written, (mut position, seen)) = tokio::time::timeout(crate::support::TIMEOUT, both)
+        .await
+        .expect("no row is missed");
     let mut written = written.expect("committed").concat();
     written.sort();
-    assert_eq!(seen, Vec::from_iter(written.into_iter().map(|(_, key)| key)));
+    assert_eq!(
+        seen,
+        Vec::from_iter(written.into_iter().map(|(_, key)| key))
+    );
 
     // The position survives a rebuild. An overwritten row moves to the end, and a deleted one leaves the index.
     client.put(&seen[0], "{}").await.expect("written");
     client.put(&seen[1], "{}").await.expect("written");
     client.delete(&seen[1]).await.expect("deleted");
     let mut before_rebuild = position.clone();
-    assert_eq!(read_on(of_tenant(&client, "acme"), &mut before_rebuild).await, seen[..1]);
-    let all = of_tenant(&client, "acme").all(usize::MAX).await.expect("read");
-    assert_eq!((all.items.len(), all.position), (seen.len() - 1, Some(before_rebuild.clone())));
-    client.indexes().ensure(trail().covering("$.who")).await.expect("rebuilt");
-    assert_eq!(read_on(of_tenant(&client, "acme"), &mut position).await, seen[..1]);
-    assert_eq!(read_on(of_tenant(&client, "acme"), &mut position).await, seen[..0]);
+    assert_eq!(
+        read_on(of_tenant(&client, "acme"), &mut before_rebuild).await,
+        seen[..1]
+    );
+    let all = of_tenant(&client, "acme")
+        .all(usize::MAX)
+        .await
+        .expect("read");
+    assert_eq!(
+        (all.items.len(), all.position),
+        (seen.len() - 1, Some(before_rebuild.clone()))
+    );
+    client
+        .indexes()
+        .ensure(trail().covering("$.who"))
+        .await
+        .expect("rebuilt");
+    assert_eq!(
+        read_on(of_tenant(&client, "acme"), &mut position).await,
+        seen[..1]
+    );
+    assert_eq!(
+        read_on(of_tenant(&client, "acme"), &mut position).await,
+        seen[..0]
+    );
     assert_eq!(position, before_rebuild);
 
     let refused = [
         (of_tenant(&client, "zeta"), "other values"),
         (client.query("trail"), "commit order"),
-        (of_tenant(&client, "acme").order_by("commit_ts", SortOrder::Desc), "commit order"),
+        (
+            of_tenant(&client, "acme").order_by("commit_ts", SortOrder::Desc),
+            "commit order",
+        ),
     ];
     for (query, reason) in refused {
-        let error = query.after(position.clone()).page().await.expect_err("refused");
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains(reason), "{error:?}");
+        let error = query
+            .after(position.clone())
+            .page()
+            .await
+            .expect_err("refused");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains(reason),
+            "{error:?}"
+        );
     }
-    assert_eq!(client.query("trail").page().await.expect("a page").position, None);
+    assert_eq!(
+        client.query("trail").page().await.expect("a page").position,
+        None
+    );
     let unique = IndexSpec::new("once", IndexKind::Unique).on("commit-ts");
     let error = client.indexes().create(unique).await.expect_err("refused");
     assert!(error.message.contains("the kind value"), "{error}");

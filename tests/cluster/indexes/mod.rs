@@ -83,7 +83,12 @@ async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
     spec.on_error = RowErrorPolicy::DeadLetter;
     let definition = IndexDefinition::new(stored.id, stored.version, spec).expect("a definition");
     stored.rows = normalise_dump(&definition, &stored.rows).expect("consistent segments");
-    let computed = from_scan(&definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..], row.record.commit_ts))).expect("computed");
+    let computed = from_scan(
+        &definition,
+        rows.iter()
+            .map(|row| (&row.key[..], &row.record.value[..], row.record.commit_ts)),
+    )
+    .expect("computed");
     let computed: BTreeMap<Bytes, Bytes> = computed
         .into_iter()
         .map(|(key, value)| (key.slice(1..), value))

@@ -13,7 +13,12 @@ use tokio_util::sync::CancellationToken;
 use crate::support::{Cluster, eventually};
 
 /// Starts a transaction that locks a key, and writes its label to it when `finish` is cancelled.
-pub fn hold(client: &Client, key: &'static str, label: &'static str, finish: &CancellationToken) -> JoinHandle<Result<()>> {
+pub fn hold(
+    client: &Client,
+    key: &'static str,
+    label: &'static str,
+    finish: &CancellationToken,
+) -> JoinHandle<Result<()>> {
     let (transaction, finish) = (client.transaction().label(label), finish.clone());
     tokio::spawn(async move {
         let body = |txn: Txn| {
@@ -46,15 +51,24 @@ async fn the_holder_of_a_lock_is_listed_logged_and_cancelled() {
     let finish = CancellationToken::new();
     let holder = hold(&client, "quota/acme", "nightly report", &finish);
     let held = wait_for_locks(&client, 1).await.remove(0);
-    assert_eq!((held.state, &held.key[..]), (LockState::Held, &b"quota/acme"[..]));
+    assert_eq!(
+        (held.state, &held.key[..]),
+        (LockState::Held, &b"quota/acme"[..])
+    );
     assert_eq!(held.label.as_deref(), Some("nightly report"));
     assert!(held.client.is_some_and(|addr| addr.starts_with("127.")));
 
-    let hasty = client.transaction().label("upload").deadline(Duration::from_secs(3));
+    let hasty = client
+        .transaction()
+        .label("upload")
+        .deadline(Duration::from_secs(3));
     let waited = hasty.run(async |txn| txn.get_for_update("quota/acme").await);
     let error = waited.await.expect_err("the lock is held");
     let log = cluster.nodes[cluster.leader_of(b"quota/acme").await].log();
-    let slow = Vec::from_iter(log.lines().filter(|line| line.contains("slow request") && line.contains("upload")));
+    let slow = Vec::from_iter(
+        log.lines()
+            .filter(|line| line.contains("slow request") && line.contains("upload")),
+    );
     assert_eq!(slow.len(), 1, "{log}");
     for text in [&*error.message, slow[0]] {
         for part in ["lock", "quota/acme", "nightly report", &held.transaction] {
@@ -85,16 +99,36 @@ async fn the_holder_of_a_lock_is_listed_logged_and_cancelled() {
     assert_eq!(cancelled.expect("cancelled").locks.len(), 1);
     finish.cancel();
     let error = holder.await.expect("ends").expect_err("was cancelled");
-    assert!(error.kind == ErrorKind::Denied && error.message.contains("cancelled"), "{error:?}");
+    assert!(
+        error.kind == ErrorKind::Denied && error.message.contains("cancelled"),
+        "{error:?}"
+    );
     waiter.await.expect("ends").expect("gets the lock");
     put.await.expect("ends").expect("is written");
-    assert_eq!(client.get("quota/acme").await.expect("read").expect("exists").version, 2);
+    assert_eq!(
+        client
+            .get("quota/acme")
+            .await
+            .expect("read")
+            .expect("exists")
+            .version,
+        2
+    );
 
     let again = client.activity().cancel(&held.transaction).await;
     assert_eq!(again.expect("is harmless").locks, []);
+    let reversed = client
+        .activity()
+        .locks(KeyRange::new("b", Some("a".into())))
+        .await;
+    assert_eq!(reversed.expect_err("reversed").kind, ErrorKind::Invalid);
     let malformed = client.activity().cancel("report").await;
     assert_eq!(malformed.expect_err("not an id").kind, ErrorKind::Invalid);
-    let hot = client.activity().hot_keys(KeyRange::all(), 1).await.expect("listed");
+    let hot = client
+        .activity()
+        .hot_keys(KeyRange::all(), 1)
+        .await
+        .expect("listed");
     assert_eq!(hot.conflicts[0].key, "quota/acme");
 }
 
@@ -105,25 +139,49 @@ async fn the_hottest_keys_of_a_skewed_load_are_named_and_missing_nodes_reported(
     let load = async |_| {
         for step in 0..100 {
             let cold = format!("{}", seeded::random_range(0..100_000));
-            let (written, read) = if step % 5 == 0 { ("z/hot", "m/hot") } else { (&*cold, &*cold) };
+            let (written, read) = if step % 5 == 0 {
+                ("z/hot", "m/hot")
+            } else {
+                (&*cold, &*cold)
+            };
             client.put(written, "value").await?;
             client.get(read).await?;
         }
         Result::<()>::Ok(())
     };
-    try_join_all((0..16).map(load)).await.expect("the load runs");
+    try_join_all((0..16).map(load))
+        .await
+        .expect("the load runs");
 
-    let hot = client.activity().hot_keys(KeyRange::all(), 3).await.expect("listed");
-    assert_eq!((&hot.reads[0].key[..], &hot.writes[0].key[..]), (&b"m/hot"[..], &b"z/hot"[..]));
+    let hot = client
+        .activity()
+        .hot_keys(KeyRange::all(), 3)
+        .await
+        .expect("listed");
+    assert_eq!(
+        (&hot.reads[0].key[..], &hot.writes[0].key[..]),
+        (&b"m/hot"[..], &b"z/hot"[..])
+    );
     assert!((160..640).contains(&hot.writes[0].count), "{hot:?}");
     assert_eq!((hot.writes.len(), hot.unreachable_nodes.len()), (3, 0));
-    let of_prefix = client.activity().hot_keys(KeyRange::prefix("m/"), 3).await.expect("listed");
+    let of_prefix = client
+        .activity()
+        .hot_keys(KeyRange::prefix("m/"), 3)
+        .await
+        .expect("listed");
     assert_eq!((of_prefix.reads.len(), of_prefix.writes.len()), (1, 0));
 
     cluster.kill(cluster.leader_of(b"z/hot").await);
-    let hot = client.activity().hot_keys(KeyRange::all(), 3).await.expect("listed");
+    let hot = client
+        .activity()
+        .hot_keys(KeyRange::all(), 3)
+        .await
+        .expect("listed");
     assert_eq!(hot.unreachable_nodes.len(), 1);
-    let size = client.activity().estimate_size(KeyRange::prefix("z/")).await;
+    let size = client
+        .activity()
+        .estimate_size(KeyRange::prefix("z/"))
+        .await;
     assert_eq!(size.expect("another replica answers").keys, 1);
 }
 
@@ -136,7 +194,11 @@ async fn the_size_of_a_prefix_is_exact_for_few_keys_and_estimated_for_many() {
         client.put(key, value).await.expect("written");
     }
     client.delete("z/gone").await.expect("deleted");
-    let few = client.activity().estimate_size(KeyRange::all()).await.expect("estimated");
+    let few = client
+        .activity()
+        .estimate_size(KeyRange::all())
+        .await
+        .expect("estimated");
     assert_eq!((few.keys, few.size_bytes), (2, 12));
 
     // Half of each value can be compressed.
@@ -149,7 +211,11 @@ async fn the_size_of_a_prefix_is_exact_for_few_keys_and_estimated_for_many() {
         }
         client.batch(batch).await.expect("written");
     }
-    let many = client.activity().estimate_size(KeyRange::prefix("m/")).await.expect("estimated");
+    let many = client
+        .activity()
+        .estimate_size(KeyRange::prefix("m/"))
+        .await
+        .expect("estimated");
     assert!(many.keys.abs_diff(KEYS) < KEYS / 5, "{many:?}");
     assert!(many.size_bytes.abs_diff(100 * KEYS) < 20 * KEYS, "{many:?}");
 }

@@ -143,7 +143,7 @@ async fn slow_scans(node: &Process, client: &Client) {
 /// several values.
 async fn slow_sessions(node: &Process, client: &Client) {
     let page = Request::ScanPage(v1::ScanPageRequest {
-label: String::new(),
+        label: String::new(),
         count_only: false,
         scan: Some(v1::ScanRequest::default()),
         lock_owner: Default::default(),

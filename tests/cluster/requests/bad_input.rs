@@ -361,7 +361,7 @@ async fn invalid_reads_are_rejected() {
         };
         assert_rejected(what, reply, Invalid, &words);
         let page = v1::ScanPageRequest {
-label: String::new(),
+            label: String::new(),
             count_only: false,
             scan: Some(request),
             lock_owner: Default::default(),

@@ -1,7 +1,7 @@
 //! Tests additions with a minimum or a maximum.
 
 use futures::future::join_all;
-use kvorum::client::{Batch, Expect, ScanOptions};
+use kvorum::client::{Batch, Expect, ScanOptions, Table};
 use kvorum::{Error, ErrorKind};
 
 use crate::support::Cluster;
@@ -48,7 +48,10 @@ async fn concurrent_uploads_fill_their_quotas_exactly_without_a_retry() {
         };
         client.transact(body).await.expect("fits").attempts
     };
-    assert_eq!(join_all((0..40).map(upload_with_one_counter)).await, [1; 40]);
+    assert_eq!(
+        join_all((0..40).map(upload_with_one_counter)).await,
+        [1; 40]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,10 +101,24 @@ async fn a_single_addition_names_its_bound_and_writes_nothing() {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
     let error = assert_out_of_bounds(client.add_within("n", -1, 0..).await, "n");
-    assert!(error.message.contains("is 0, would leave it beyond its bound of 0"), "{error}");
+    assert!(
+        error
+            .message
+            .contains("is 0, would leave it beyond its bound of 0"),
+        "{error}"
+    );
     assert_eq!(client.get("n").await, Ok(None));
-    assert_eq!(client.add_within("n", 7, 0..8).await.expect("fits").value, 7);
+    assert_eq!(
+        client.add_within("n", 7, 0..8).await.expect("fits").value,
+        7
+    );
     assert_out_of_bounds(client.add_within("n", 1, 0..8).await, "n");
+
+    const USED: Table<String, i64> = Table::new("used");
+    let first = client.table(&USED).add_within("acme", 2, ..=3).await;
+    assert_eq!(first.expect("fits").value, 2);
+    let second = client.transact(async |txn| txn.table(&USED).add_within("acme", 2, ..=3));
+    assert!(second.await.is_err_and(|error| error.is_out_of_bounds()));
 
     let batch = Batch::new()
         .when("n", Expect::Counter { min: 7, max: 7 })
@@ -114,7 +131,10 @@ async fn a_single_addition_names_its_bound_and_writes_nothing() {
         let alone = client.add_within("text", 1, 0..);
         for error in [in_txn.await.map(drop), alone.await.map(drop)] {
             let error = error.expect_err("not a counter");
-            assert!(error.message.contains("does not contain a counter"), "{error}");
+            assert!(
+                error.message.contains("does not contain a counter"),
+                "{error}"
+            );
             assert!(!error.is_out_of_bounds());
         }
     }

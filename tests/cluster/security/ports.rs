@@ -383,7 +383,7 @@ fn methods() -> BTreeMap<String, MethodDescriptor> {
 #[test]
 fn the_tables_have_every_method_for_their_objects() {
     let services = [
-        "Kv", "Leases", "Index", "Saga", "KV", "Watch", "Lease", "Lock", "Election",
+        "Kv", "Activity", "Leases", "Index", "Saga", "KV", "Watch", "Lease", "Lock", "Election",
     ];
     let documented: BTreeSet<String> = documented_calls().into_keys().map(|it| it.2).collect();
     let mut methods = methods();

@@ -159,7 +159,11 @@ fn lease_calls() -> Vec<Call> {
         call("Activity/GetHotKeys", READ, ()),
         call("Activity/EstimateSize", READ, orders()),
         call("Activity/CountKeys", READ, orders()),
-        call("Activity/CancelTransaction", WRITE, message!(CancelTransactionRequest, id: "0123456789ab")),
+        call(
+            "Activity/CancelTransaction",
+            WRITE,
+            message!(CancelTransactionRequest, id: "0123456789ab"),
+        ),
         call(
             "Leases/PutWithLease",
             WRITE,

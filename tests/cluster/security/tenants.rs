@@ -24,9 +24,15 @@ async fn a_tenant_queries_only_its_rows_of_a_shared_index() {
     }
     let shared = |name, kind| IndexSpec::new(name, kind).prefix("files/");
     let specs = [
-        shared("by_size", IndexKind::Value).on("tenant=key-part:0").on("$.size:number"),
-        shared("used", IndexKind::Sum).on("tenant=key-part:0").measure("$.size"),
-        shared("size_first", IndexKind::Value).on("$.size").on("tenant=key-part:0"),
+        shared("by_size", IndexKind::Value)
+            .on("tenant=key-part:0")
+            .on("$.size:number"),
+        shared("used", IndexKind::Sum)
+            .on("tenant=key-part:0")
+            .measure("$.size"),
+        shared("size_first", IndexKind::Value)
+            .on("$.size")
+            .on("tenant=key-part:0"),
     ];
     for spec in specs {
         root.indexes().ensure(spec).await.expect("built");
@@ -38,8 +44,16 @@ async fn a_tenant_queries_only_its_rows_of_a_shared_index() {
     let keys = Vec::from_iter(page.items.iter().filter_map(|item| item.key.clone()));
     assert_eq!(keys, ["files/acme/a", "files/acme/b"]);
     assert!(!format!("{page:?}").contains("secret"), "{page:?}");
-    let used = acme.query("used").filter(own).page().await.expect("allowed");
-    assert_eq!(used.items[0].json.get("sum").and_then(|sum| sum.as_u64()), Some(3));
+    let used = acme
+        .query("used")
+        .filter(own)
+        .page()
+        .await
+        .expect("allowed");
+    assert_eq!(
+        used.items[0].json.get("sum").and_then(|sum| sum.as_u64()),
+        Some(3)
+    );
 
     let unconfined = [
         "size > 0",
@@ -50,14 +64,25 @@ async fn a_tenant_queries_only_its_rows_of_a_shared_index() {
         r#"tenant prefix "acme""#,
     ];
     for filter in unconfined {
-        assert_denied(acme.query("by_size").filter(filter).page().await, "add a filter");
+        assert_denied(
+            acme.query("by_size").filter(filter).page().await,
+            "add a filter",
+        );
     }
-    assert_denied(acme.query("size_first").filter(own).page().await, "add a filter");
+    assert_denied(
+        acme.query("size_first").filter(own).page().await,
+        "add a filter",
+    );
     assert_denied(acme.indexes().status("by_size").await, "all keys");
 
     // This key has the same first part, but is outside the grant.
-    root.put("files/acme", r#"{"size":8}"#).await.expect("written");
-    assert_denied(acme.query("used").filter(own).page().await, "also selects rows");
+    root.put("files/acme", r#"{"size":8}"#)
+        .await
+        .expect("written");
+    assert_denied(
+        acme.query("used").filter(own).page().await,
+        "also selects rows",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,10 +96,16 @@ async fn a_tenant_with_tuple_keys_sees_no_other_element_with_the_same_value() {
     let spec = IndexSpec::new("shared", IndexKind::Value).on("tenant=key-element:0");
     root.indexes().ensure(spec).await.expect("built");
 
-    let query = |tenant: u32| seven.query("shared").filter(kvorum::client::field("tenant").eq(tenant));
+    let query = |tenant: u32| {
+        seven
+            .query("shared")
+            .filter(kvorum::client::field("tenant").eq(tenant))
+    };
     assert_eq!(query(7).page().await.expect("allowed").items.len(), 1);
     assert_denied(query(8).page().await, "add a filter");
-    root.put(pack(&(7.0_f64, "a")), "{}").await.expect("written");
+    root.put(pack(&(7.0_f64, "a")), "{}")
+        .await
+        .expect("written");
     assert_denied(query(7).page().await, "also selects rows");
 }
 
@@ -93,23 +124,42 @@ async fn a_tenant_sees_and_cancels_only_the_activity_on_its_keys() {
     wait_for_locks(&root, 2).await;
 
     let visible = wait_for_locks(&acme, 1).await.remove(0);
-    assert_eq!((&visible.key[..], visible.user.as_deref()), (&b"acme/a"[..], Some("acme")));
-    let hot = acme.activity().hot_keys(KeyRange::all(), 10).await.expect("allowed");
-    assert!(hot.writes.len() == 1 && !format!("{hot:?}").contains("secret"), "{hot:?}");
-    assert_denied(acme.activity().estimate_size(KeyRange::all()).await, "all keys");
-    let size = acme.activity().estimate_size(KeyRange::prefix("acme/")).await;
+    assert_eq!(
+        (&visible.key[..], visible.user.as_deref()),
+        (&b"acme/a"[..], Some("acme"))
+    );
+    let hot = acme
+        .activity()
+        .hot_keys(KeyRange::all(), 10)
+        .await
+        .expect("allowed");
+    assert!(
+        hot.writes.len() == 1 && !format!("{hot:?}").contains("secret"),
+        "{hot:?}"
+    );
+    assert_denied(
+        acme.activity().estimate_size(KeyRange::all()).await,
+        "all keys",
+    );
+    let size = acme
+        .activity()
+        .estimate_size(KeyRange::prefix("acme/"))
+        .await;
     assert_eq!(size.expect("allowed").keys, 1);
 
     assert_denied(acme.activity().cancel(&foreign_id).await, "may not write");
     let viewer = cluster.client("viewer").await;
-    assert_denied(viewer.activity().cancel(&visible.transaction).await, "write");
+    assert_denied(
+        viewer.activity().cancel(&visible.transaction).await,
+        "write",
+    );
     let cancelled = acme.activity().cancel(&visible.transaction).await;
     assert_eq!(cancelled.expect("allowed").locks.len(), 1);
-    let is_cancel = |entry: &serde_json::Value| entry["action"] == "transaction.cancel" && entry["user"] == "acme";
+    let is_cancel = |entry: &serde_json::Value| {
+        entry["action"] == "transaction.cancel" && entry["user"] == "acme"
+    };
     cluster.audit_entry(is_cancel).await;
 
-    // The holder learns of it from its next renewal at the latest.
-    tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     finish.cancel();
     assert_denied(own.await.expect("ends"), "cancelled");
     foreign.await.expect("ends").expect("is committed");

@@ -1,7 +1,6 @@
 """Locks, labels, hot keys, sizes and shards."""
 
 import asyncio
-import time
 
 import kvorum
 import pytest
@@ -52,8 +51,6 @@ def test_a_cancelled_transaction_is_denied_and_not_retried(client: kvorum.Client
         attempts.append(txn)
         txn.get_for_update("k")
         txn.put("k", "cancelled")
-        # The commit asks for a cancellation only if the locks are at least 250 ms old.
-        time.sleep(0.3)
         [held] = client.activity.locks().locks
         [released] = client.activity.cancel(held.transaction).locks
         assert (released.key, released.transaction) == (b"k", held.transaction)

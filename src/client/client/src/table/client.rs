@@ -248,6 +248,17 @@ impl<K: TupleKey> TableClient<K, i64> {
         self.client.add(self.table.key(key), delta).await
     }
 
+    /// Adds to a counter unless the sum is out of bounds, like [`Client::add_within`].
+    pub async fn add_within(
+        &self,
+        key: impl AsKey<K>,
+        delta: i64,
+        bounds: impl std::ops::RangeBounds<i64>,
+    ) -> Result<crate::AddResult> {
+        let key = self.table.key(key);
+        self.client.add_within(key, delta, bounds).await
+    }
+
     /// Adds to a counter that expires, like [`Client::add_with_expiry`].
     pub async fn add_with_expiry(
         &self,

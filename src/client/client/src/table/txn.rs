@@ -199,6 +199,16 @@ impl<K: TupleKey> TableTxn<K, i64> {
         self.txn.add(self.table.key(key), delta)
     }
 
+    /// Adds to a counter unless the sum is out of bounds, like [`Txn::add_within`].
+    pub fn add_within(
+        &self,
+        key: impl AsKey<K>,
+        delta: i64,
+        bounds: impl std::ops::RangeBounds<i64>,
+    ) -> Result<()> {
+        self.txn.add_within(self.table.key(key), delta, bounds)
+    }
+
     /// Adds to a counter that expires, like [`Txn::add_with_expiry`].
     pub fn add_with_expiry(
         &self,

@@ -297,8 +297,9 @@ impl TransactionBuilder {
             if self.read_only {
                 txn.read_only()?;
             }
+            let locks = &txn.inner.reader.locks;
             let Ok(result) = timeout_at(until, body(txn.clone())).await else {
-                let error = match txn.inner.reader.locks.wait_timeout() {
+                let error = match locks.wait_timeout() {
                     Some(waiting) => self.add_label(waiting),
                     None => self.timeout_error(state.attempts),
                 };
@@ -325,12 +326,7 @@ impl TransactionBuilder {
                 },
             };
 
-            if error.kind == ErrorKind::Conflict {
-                let locks = &txn.inner.reader.locks;
-                locks
-                    .check_not_cancelled()
-                    .map_err(|error| self.add_label(error))?;
-            }
+            let error = locks.explain(error);
 
             // An attempt that locks more keys waits for these locks, so it needs no backoff.
             let locks_more = plan.after_failure(&txn, &error, state.attempts);

@@ -1,12 +1,15 @@
 //! The calls for locks, hot keys and sizes.
 
+use std::time::Duration;
+
 use prost::Message;
 
+use super::locks::CANCELLABLE_AFTER;
 use crate::Connection;
 use crate::request::unexpected_reply;
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
-use kvorum_protocol::{convert, v1};
+use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace::feature_key;
 use kvorum_types::{KeyRange, Result};
 
@@ -18,7 +21,12 @@ impl Connection {
 
     pub async fn cancel_transaction(&self, id: String) -> Result<v1::ListLocksReply> {
         let reply = self.activity(KeyRange::all(), What::Cancel(id)).await?;
-        reply.locks.ok_or_else(unexpected_reply)
+        let released = reply.locks.ok_or_else(unexpected_reply)?;
+        if let Some(age_ms) = released.locks.iter().map(|lock| lock.age_ms).max() {
+            let age = Duration::from_millis(age_ms);
+            tokio::time::sleep(CANCELLABLE_AFTER.saturating_sub(age)).await;
+        }
+        Ok(released)
     }
 
     pub async fn hot_keys(&self, range: KeyRange, limit: u32) -> Result<v1::GetHotKeysReply> {
@@ -32,6 +40,7 @@ impl Connection {
     }
 
     async fn activity(&self, range: KeyRange, what: What) -> Result<v1::ActivityReply> {
+        validate::range(&range.start, range.end.as_deref())?;
         let request = v1::ActivityRequest {
             ranges: vec![convert::range_to_proto(range)],
             what: Some(what),

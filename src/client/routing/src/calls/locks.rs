@@ -34,9 +34,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3
 /// How long a key counts as contended after a transaction had to wait in order to write it.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 const MAX_CONTENDED_KEYS: usize = 256;
-/// A transaction that has had locks for this long asks before its commit whether it was cancelled. Nobody can have seen and
-/// cancelled a younger one.
-const CANCELLABLE_AFTER: Duration = Duration::from_millis(250);
+/// A transaction that has had locks for this long asks before its commit whether it was cancelled. A younger one saves
+/// this request, so a cancellation returns only after this time.
+pub(super) const CANCELLABLE_AFTER: Duration = Duration::from_millis(250);
 const FIRST_ROUND: u32 = 1;
 
 /// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
@@ -200,13 +200,8 @@ impl HeldLocks {
 
         // Ask again for as long as the node says to wait. A release removes the keys, which ends the loop.
         while self.state.lock().keys.contains(&keys[0]) {
-            let reply = match self.send(&self.connection, &request).await {
-                Ok(reply) => reply,
-                Err(error) if error.kind == ErrorKind::Unavailable => {
-                    return Err(self.wait_timeout().unwrap_or(error));
-                }
-                Err(error) => return Err(error),
-            };
+            let reply = self.send(&self.connection, &request).await;
+            let reply = reply.map_err(|error| self.explain(error))?;
             let blocked_key = key_at(reply.last_blocked)?;
             self.record_wait(blocked_key, &reply);
             let at = match reply.state() {
@@ -263,15 +258,24 @@ impl HeldLocks {
         )))
     }
 
+    /// Replaces an error with its cause, if that is a wait for a lock or a cancellation.
+    pub fn explain(&self, error: Error) -> Error {
+        match error.kind {
+            ErrorKind::Unavailable => self.wait_timeout().unwrap_or(error),
+            ErrorKind::Conflict => self.check_not_cancelled().err().unwrap_or(error),
+            _ => error,
+        }
+    }
+
     /// Fails with `Denied` if a node has reported that the transaction was cancelled.
-    pub fn check_not_cancelled(&self) -> Result<()> {
+    fn check_not_cancelled(&self) -> Result<()> {
         if self.state.lock().is_cancelled {
             return Err(cancelled());
         }
         Ok(())
     }
 
-    /// Like [`check_not_cancelled`](Self::check_not_cancelled), but asks the nodes if the locks are old enough.
+    /// Fails with `Denied` if the transaction was cancelled. Asks the nodes if the locks are old enough.
     pub async fn check_before_commit(&self) -> Result<()> {
         let first_requested_at = self.state.lock().first_requested_at;
         if first_requested_at.is_some_and(|at| at.elapsed() >= CANCELLABLE_AFTER) {

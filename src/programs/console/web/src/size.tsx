@@ -14,7 +14,9 @@ function Size({ prefix }: { prefix: string }) {
       return `Exactly ${plural(keys, "key")} at ${time(Date.now())}.`;
     });
   const countButton = (
-    <button onClick={countKeys}>{counting.isRunning ? "Counting…" : "Count exactly"}</button>
+    <button type="button" onClick={countKeys}>
+      {counting.isRunning ? "Counting…" : "Count exactly"}
+    </button>
   );
   return (
     <Card title="Current size" aside={countButton}>

@@ -8,7 +8,6 @@ from .. import _convert, _native
 from .._json import Scalar
 from .._table import K, Table, V
 from .._types import Committed, Expiry, Key, Record, Value
-from ..errors import UnavailableError
 from ._calls import Stream, finish
 from ._driver import invoke
 from ._tables import TableSnapshot, TableTxn
@@ -408,29 +407,19 @@ def run_attempts(
     body: Callable[[Txn], T], attempts: _native.Stream, commit: _native.Call[tuple[int, int] | None]
 ) -> Committed[T]:
     """Executes the attempts of a transaction. The Rust client commits them, and decides whether to retry."""
-    timeout: UnavailableError | None = None
     try:
         # The stream has one item for each attempt. The responder tells the Rust client whether to commit it.
         while requested := finish(attempts.next(1)):
             [(txn, responder)] = requested
-            timeout = None
             try:
                 value = invoke(body, Txn(txn))
                 responder.succeed(b"")
             except Exception as error:
                 # There may still be another attempt, for example after a deadlock.
                 failure = error
-                # Once the Rust client has ended the attempt, its own error is the more precise one.
-                if isinstance(error, UnavailableError) and responder.is_awaited():
-                    timeout = error
             finally:
                 responder.abandon()
         committed = finish(commit)
-    except UnavailableError:
-        # If the deadline has interrupted a call of the body, that call's error says what it was waiting for.
-        if timeout is not None:
-            raise timeout from None
-        raise
     finally:
         attempts.close()
     # Without a commit or an error of its own, the transaction has ended with the exception of the last attempt.

@@ -66,7 +66,7 @@ function lockColumns(locks: Lock[], onCancel: (lock: Lock) => void): Column<Lock
   ];
   const cancelButton = (lock: Lock) =>
     lock.can_cancel && (
-      <button aria-label={`Cancel ${lock.transaction}`} onClick={() => onCancel(lock)}>
+      <button type="button" aria-label={`Cancel ${lock.transaction}`} onClick={() => onCancel(lock)}>
         Cancel
       </button>
     );
@@ -194,7 +194,9 @@ export function ActivityPage({
     <Page title="Activity">
       <form class="card toolbar" onSubmit={onFields((fields) => navigate("activity", fields))}>
         <PrefixField initial={prefix} session={session} placeholder="all keys that you may read" />
-        <button class="primary">Show</button>
+        <button type="submit" class="primary">
+          Show
+        </button>
       </form>
       <Locks prefix={prefix} />
       <HotKeys prefix={prefix} />
