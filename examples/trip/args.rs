@@ -20,13 +20,6 @@ impl Args {
         is_positional.then(|| self.0.remove(0))
     }
 
-    /// Consumes an option without a value, and returns whether it was set.
-    pub fn flag(&mut self, name: &str) -> bool {
-        let before = self.0.len();
-        self.0.retain(|argument| argument != name);
-        self.0.len() < before
-    }
-
     pub fn value(&mut self, name: &str) -> Result<Option<String>> {
         let Some(at) = self.0.iter().position(|argument| argument == name) else {
             return Ok(None);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use kvorum::client::{SagaHistoryEntry, SagaStart, SagaStatus, SagaView};
+use kvorum::client::{SagaStart, SagaStatus, SagaView};
 use kvorum::{Client, ErrorKind};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -45,15 +45,9 @@ pub struct TripCounters {
 
 pub struct TripResult {
     pub id: String,
-    pub cents: u64,
-    pub cancel_accepted: bool,
-    /// Whether the transaction that started the saga also wrote an order.
-    pub has_order: bool,
+    pub status: SagaStatus,
     /// The number of attempts of all tasks.
     pub attempts: u64,
-    pub view: SagaView,
-    /// The history of the saga. Empty if the trip was completed without a cancellation.
-    pub history: Vec<SagaHistoryEntry>,
 }
 
 impl Customers {
@@ -78,7 +72,6 @@ impl Customers {
             hotel_cents: random.random_range(5_000..90_000),
         };
         let id = format!("trip-{}-{number:06}", self.run);
-        let cents = trip.flight_cents + trip.hotel_cents;
         let cancels = random.random_range(0..100) < CANCEL_PERCENT;
         let cancel_delay = random.random_range(Duration::ZERO..MAX_CANCEL_DELAY);
         let has_order = number.is_multiple_of(2);
@@ -86,23 +79,16 @@ impl Customers {
         let started_at = Instant::now();
         self.start(&id, &trip, has_order).await?;
         self.counters.started.fetch_add(1, Ordering::Relaxed);
-        let cancel_accepted = if cancels {
+        if cancels {
             sleep(cancel_delay).await;
-            self.cancel(&id).await?
-        } else {
-            false
-        };
+            self.cancel(&id).await?;
+        }
         let view = self.wait(&id, started_at).await?;
         match view.status {
             SagaStatus::Completed => self.counters.completed.fetch_add(1, Ordering::Relaxed),
             SagaStatus::Compensated => self.counters.compensated.fetch_add(1, Ordering::Relaxed),
             SagaStatus::Cancelled => self.counters.cancelled.fetch_add(1, Ordering::Relaxed),
             _ => 0,
-        };
-        let history = if cancel_accepted || view.status != SagaStatus::Completed {
-            self.history(&id).await?
-        } else {
-            Vec::new()
         };
         let tasks = view.steps.iter().flat_map(|step| {
             [
@@ -114,12 +100,8 @@ impl Customers {
         let attempts = tasks.flatten().map(|task| u64::from(task.attempts)).sum();
         Ok(TripResult {
             id,
-            cents,
-            cancel_accepted,
-            has_order,
+            status: view.status,
             attempts,
-            view,
-            history,
         })
     }
 
@@ -169,22 +151,8 @@ impl Customers {
         }
     }
 
-    async fn history(&self, id: &str) -> Result<Vec<SagaHistoryEntry>> {
-        let deadline = Instant::now() + self.trip_timeout;
-        loop {
-            match self.client.sagas().history(id).all().await {
-                Ok(history) => return Ok(history),
-                Err(error) if is_temporary(&error) && Instant::now() < deadline => {
-                    sleep(Duration::from_millis(100)).await;
-                }
-                Err(error) => return Err(format!("can't read the history of {id}: {error}").into()),
-            }
-        }
-    }
-
-    /// Cancels a trip. Returns `false` if the cancellation was rejected because the trip has been paid or has
-    /// ended.
-    async fn cancel(&self, id: &str) -> Result<bool> {
+    /// Cancels a trip, unless it has been paid or has ended.
+    async fn cancel(&self, id: &str) -> Result<()> {
         let deadline = Instant::now() + self.trip_timeout;
         loop {
             match self
@@ -193,8 +161,9 @@ impl Customers {
                 .cancel(id, "cancelled by the customer")
                 .await
             {
-                Ok(_) => return Ok(true),
-                Err(error) if error.kind == ErrorKind::Invalid => return Ok(false),
+                Ok(_) => return Ok(()),
+                // It is too late to cancel.
+                Err(error) if error.kind == ErrorKind::Invalid => return Ok(()),
                 Err(error) if is_temporary(&error) && Instant::now() < deadline => {}
                 Err(error) => return Err(format!("can't cancel saga {id}: {error}").into()),
             }
@@ -250,8 +219,8 @@ impl Customers {
     }
 }
 
-/// Returns whether the failed call may succeed if it is repeated. Temporary errors are normal while nodes are
-/// being killed.
+/// Returns whether the failed call may succeed if it is repeated. Temporary errors are normal while a node
+/// restarts.
 fn is_temporary(error: &kvorum::Error) -> bool {
     matches!(
         error.kind,

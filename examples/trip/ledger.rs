@@ -24,20 +24,20 @@ use crate::Result;
 use crate::protocol::{ServiceAction, ServiceReply, ServiceRequest};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LedgerEntry {
-    pub kind: EntryKind,
-    pub trip: String,
-    pub key: String,
-    pub fencing_token: u64,
+struct LedgerEntry {
+    kind: EntryKind,
+    trip: String,
+    key: String,
+    fencing_token: u64,
     /// The number of the booking, or an empty string if there is none.
-    pub number: String,
-    pub cents: u64,
+    number: String,
+    cents: u64,
 }
 
 /// The effect of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EntryKind {
+enum EntryKind {
     /// A flight or a room was booked, or a payment was taken.
     Booked,
     /// The booking was cancelled, or there was none. Delayed earlier requests can no longer create a booking.
@@ -61,40 +61,16 @@ struct TripState {
     cancellation: Option<String>,
 }
 
-/// Injected bugs, to show that the audit detects them. The environment variable `TRIP_BREAK` selects one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ServiceBugs {
-    /// `double-pay`: the service doesn't recognise repeated payments.
-    double_pay: bool,
-    /// `no-fence`: the service accepts outdated requests.
-    no_fence: bool,
-    /// `no-cancel`: the service acknowledges cancellations without cancelling.
-    no_cancel: bool,
-}
-
-impl ServiceBugs {
-    /// Returns the bugs that the environment variable `TRIP_BREAK` selects for a service.
-    pub fn from_env(service: &str) -> Self {
-        let bug = std::env::var("TRIP_BREAK").unwrap_or_default();
-        Self {
-            double_pay: bug == "double-pay" && service == "payments",
-            no_fence: bug == "no-fence",
-            no_cancel: bug == "no-cancel",
-        }
-    }
-}
-
 /// A ledger file, and the state of each trip according to this file.
 pub struct Ledger {
     file: File,
     trips: HashMap<String, TripState>,
     bookings: u64,
-    bugs: ServiceBugs,
 }
 
 impl Ledger {
     /// Opens a ledger and restores its state. The service may have been killed at any point.
-    pub fn open(path: &Path, bugs: ServiceBugs) -> Result<Self> {
+    pub fn open(path: &Path) -> Result<Self> {
         let (entries, length) = read(path)?;
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         // Remove an incomplete last line. Its request was never acknowledged.
@@ -103,7 +79,6 @@ impl Ledger {
             file,
             trips: HashMap::new(),
             bookings: 0,
-            bugs,
         };
         for entry in &entries {
             ledger.apply(entry);
@@ -143,7 +118,7 @@ impl Ledger {
         let trip = self.trips.get(&request.trip).unwrap_or(&none);
         // Reject an outdated request: the saga has moved on, and would never cancel a booking that is made
         // now.
-        if request.fencing_token < trip.fencing_token && !self.bugs.no_fence {
+        if request.fencing_token < trip.fencing_token {
             return (EntryKind::Outdated, String::new(), ServiceReply::Outdated);
         }
         let done = |number: &str| ServiceReply::Done {
@@ -151,9 +126,7 @@ impl Ledger {
         };
         match (request.action, &trip.booking) {
             // The same idempotency key: an earlier attempt took effect, but its reply was lost.
-            (ServiceAction::Book, Some((key, number)))
-                if *key == request.key && !self.bugs.double_pay =>
-            {
+            (ServiceAction::Book, Some((key, number))) if *key == request.key => {
                 (EntryKind::Repeated, number.clone(), done(number))
             }
             (ServiceAction::Book, Some((key, _))) if *key != request.key => {
@@ -173,9 +146,6 @@ impl Ledger {
             }
             (ServiceAction::Cancel, None) if trip.cancellation.as_ref() == Some(&request.key) => {
                 (EntryKind::Repeated, String::new(), done(""))
-            }
-            (ServiceAction::Cancel, Some((_, number))) if self.bugs.no_cancel => {
-                (EntryKind::Repeated, String::new(), done(number))
             }
             // Record the cancellation even if there is no booking, because the booking request may still
             // arrive. It is then rejected, because its fencing token is smaller than the one in this entry.
@@ -220,7 +190,7 @@ impl Ledger {
 }
 
 /// Reads a ledger, which may not exist yet. Returns its complete lines, and their length in bytes.
-pub fn read(path: &Path) -> Result<(Vec<LedgerEntry>, u64)> {
+fn read(path: &Path) -> Result<(Vec<LedgerEntry>, u64)> {
     let mut bytes = Vec::new();
     match File::open(path) {
         Ok(mut file) => file.read_to_end(&mut bytes)?,

@@ -9,16 +9,16 @@ use futures::lock::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::Result;
 use crate::args::Args;
-use crate::ledger::{Ledger, ServiceBugs};
+use crate::ledger::Ledger;
 use crate::protocol::{ServiceAction, ServiceReply, ServiceRequest, read_line, write_line};
 
 /// The injected delays. All of them are longer than the time that a worker waits for a reply. Some are also
 /// longer than the lease of an attempt.
-pub const DELAYS: std::ops::Range<Duration> =
+const DELAYS: std::ops::Range<Duration> =
     Duration::from_millis(1_200)..Duration::from_millis(3_500);
 
 /// How the service handles a request.
@@ -63,14 +63,16 @@ pub async fn run(mut args: Args) -> Result<()> {
     let fail_percent = args.number("--fail-percent", 0)?;
     let seed = args.number("--seed", rand::random())?;
     args.finish()?;
-    let ledger = Ledger::open(&path, ServiceBugs::from_env(&name))?;
+    let ledger = Ledger::open(&path)?;
     let service = Arc::new(TripService {
         name,
         ledger: Mutex::new(ledger),
         fail_percent,
         random: Mutex::new(StdRng::seed_from_u64(seed)),
     });
-    let listener = bind(&listen).await?;
+    let listener = TcpListener::bind(&listen)
+        .await
+        .map_err(|error| format!("can't listen on {listen}: {error}"))?;
     println!("{} listens on {}", service.name, listener.local_addr()?);
     let serving = async {
         loop {
@@ -86,20 +88,6 @@ pub async fn run(mut args: Args) -> Result<()> {
     tokio::select! {
         () = serving => Ok(()),
         () = crate::process::stdin_closed() => Ok(()),
-    }
-}
-
-/// Listens on an address. Retries for a while, since a process that was just killed may still occupy it.
-async fn bind(address: &str) -> Result<TcpListener> {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) if Instant::now() >= deadline => {
-                return Err(format!("can't listen on {address}: {error}").into());
-            }
-            Err(_) => sleep(Duration::from_millis(50)).await,
-        }
     }
 }
 

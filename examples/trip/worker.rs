@@ -56,11 +56,6 @@ impl RunNames {
     pub fn order_key(&self, trip: &str) -> String {
         format!("trip/{}/order/{trip}", self.run)
     }
-
-    /// Returns the key of the counter that shows how often a trip was settled.
-    pub fn settled_key(&self, trip: &str) -> String {
-        format!("trip/{}/settled/{trip}", self.run)
-    }
 }
 
 /// Defines the saga: flight, hotel, payment (the pivot), the order's row, and the confirmation.
@@ -134,7 +129,7 @@ pub struct ServiceAddresses {
     payments: String,
 }
 
-/// Runs the subcommand `worker`. The `chaos` module starts the worker processes, and kills some of them.
+/// Runs the subcommand `worker`. The module `processes` starts the workers.
 pub async fn run(mut args: Args) -> Result<()> {
     let endpoints = crate::split(&args.required("--endpoints")?);
     let names = Arc::new(RunNames::new(&args.required("--run")?));
@@ -345,7 +340,6 @@ async fn settle(names: Arc<RunNames>, task: Task, txn: Txn) -> Result<Bytes, Fai
         order.insert("payment".to_owned(), number("payment")?);
     }
     txn.put(key, json!(order).to_string())?;
-    txn.add(names.settled_key(trip), 1)?;
     Ok(Bytes::new())
 }
 

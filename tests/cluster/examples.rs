@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use kvorum::client::{SagaFilter, SagaStatus, ScanOptions};
 use kvorum_test_support::{build_dir, seeded};
 
-use crate::support::{Cluster, share_machine};
+use crate::support::Cluster;
 
 pub fn output(command: &mut Command) -> String {
     let output = command
@@ -100,73 +101,51 @@ fn the_embedded_example_finds_earlier_rows() {
     }
 }
 
-fn trips(sagas: u32) -> Command {
-    let mut trip = rust_example("trip");
-    trip.args(["--sagas", &sagas.to_string(), "--fail-percent", "20"])
-        .env_remove("TRIP_BREAK");
-    trip.args(["--seed", &seeded::random::<u32>().to_string()]);
-    trip
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
-async fn trips_are_consistent_while_processes_are_killed() {
-    // The example starts its own nodes, so wait until no other test runs a cluster.
-    let _machine = share_machine().await;
-    let mut trip = trips(150);
-    trip.args(["--kill", "--kvorum"])
-        .arg(build_dir().join("kvorum"));
-    let text = tokio::task::spawn_blocking(move || output(&mut trip))
-        .await
-        .expect("no panic");
-    assert!(
-        text.contains("\n150 trips in ") && text.ends_with("the audit passed\n"),
-        "{text}"
-    );
-    assert!(!text.contains(", 0 nodes"), "no node was killed: {text}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
+async fn the_trip_example_sells_only_completed_trips() {
     let python = crate::python::interpreter();
     let cluster = Cluster::start(3, 8).await;
-    let endpoints = cluster.endpoints().join(",");
-    let text = output(
-        trips(60)
-            .args(["--endpoints", &endpoints, "--python"])
-            .arg(python),
-    );
-    assert!(
-        text.contains("\n60 trips in ") && text.ends_with("the audit passed\n"),
-        "{text}"
-    );
-    // Run the services with injected bugs on the same cluster. The audit must detect each bug.
-    for (bug, mismatch) in [
-        ("double-pay", "payments: 2, expected 1"),
-        ("no-cancel", "flights: 1, expected 0"),
+    let trips = || {
+        let mut trip = rust_example("trip");
+        trip.args(["--endpoints", &cluster.endpoints().join(",")])
+            .args(["--sagas", "60", "--fail-percent", "20"])
+            .args(["--seed", &seeded::random::<u32>().to_string()]);
+        trip
+    };
+    for text in [
+        output(&mut trips()),
+        output(trips().arg("--python").arg(python)),
     ] {
-        let mut broken = trips(120);
-        // A run that fails doesn't delete its ledgers. Store them in a directory that is deleted after the
-        // test.
-        broken.env("TMPDIR", cluster.dir.path());
-        let broken = broken
-            .args(["--endpoints", &endpoints])
-            .env("TRIP_BREAK", bug)
-            .output()
-            .expect("it runs");
-        let text = String::from_utf8_lossy(&broken.stdout);
-        assert_eq!(
-            broken.status.code(),
-            Some(1),
-            "{bug}: {text}{}",
-            String::from_utf8_lossy(&broken.stderr)
-        );
-        assert!(
-            text.contains("THE AUDIT FAILED") && text.contains(mismatch),
-            "{bug}: {text}"
-        );
+        assert!(text.contains("\n60 trips in "), "{text}");
     }
+
+    let client = cluster.client().await;
+    let sagas = client
+        .sagas()
+        .list(SagaFilter::all())
+        .all()
+        .await
+        .expect("the sagas");
+    let completed = sagas
+        .iter()
+        .filter(|saga| saga.status == SagaStatus::Completed)
+        .count();
+    let orders = client
+        .scan(ScanOptions::prefix("trip/"))
+        .collect_rows()
+        .await
+        .expect("the orders");
+    let sold = orders
+        .iter()
+        .filter(|order| String::from_utf8_lossy(&order.record.value).contains("\"sold\""))
+        .count();
+    assert_eq!(sagas.len(), 120);
+    assert!(
+        0 < completed && completed < 120,
+        "{completed} trips were completed"
+    );
+    assert_eq!(sold, completed);
 }
 
 /// Returns the path of a Python interpreter that has the packages in `requirements`. The first call installs
