@@ -127,7 +127,9 @@ mod tests {
     use crate::history::{Function, Op, OpValue};
     use crate::hosts::Capabilities;
     use crate::report::sample;
-    use crate::run::{TestRun, initial_results, write_results};
+    use crate::run::TestRun;
+    use crate::run::output::initial_results;
+    use crate::run::result_files::write_results;
 
     fn run_in(directory: &Path) -> TestRun {
         let unavailable = || Err("not in tests".to_owned());

@@ -20,9 +20,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::load::ClientLoad;
 use super::load_phase::extend_workload;
-use super::output::{INTERRUPTED, check_output, finish_history, initial_results, open_recorder};
+use super::observations::Observations;
+use super::output::{
+    INTERRUPTED, RunOutput, check_output, finish_history, initial_results, open_recorder,
+};
+use super::result_files::write_results;
 use super::target::{LoadTarget, Session};
-use super::{Observations, RunOutput, RunProgress, write, write_results};
+use super::{RunProgress, write};
 use crate::history::Recorder;
 use crate::hosts::{HarnessError, IoContext, Result};
 use crate::nemesis::{CommandFault, CommandInjector, InjectedFault};

@@ -11,9 +11,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::RunProgress;
 use super::corruption::Corruption;
 use super::target::{LoadTarget, Session};
-use super::{RunProgress, left};
 use crate::check::Anomaly;
 use crate::history::{Op, OpType, Recorder};
 use crate::hosts::{HarnessError, Result};
@@ -478,6 +478,11 @@ impl LoadClient {
         self.open = Some(open.clone());
         open
     }
+}
+
+/// Returns how much time is left before `until`. Returns zero if `until` has passed.
+fn left(until: Instant) -> Duration {
+    until.saturating_duration_since(Instant::now())
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::load::ClientLoad;
-use super::{Observations, RunProgress, RunSetup, TestRun, checking, finding};
+use super::observations::Observations;
+use super::{RunProgress, RunSetup, TestRun, checking, finding};
 use crate::history::Recorder;
 use crate::hosts::{HarnessError, Result, TestCluster};
 use crate::nemesis::{self, FaultContext, InjectedFault};

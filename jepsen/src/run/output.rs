@@ -7,14 +7,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::{Observations, RunOutput, checking};
+use super::checking;
+use super::observations::Observations;
 use crate::check::{CheckResult, Validity};
 use crate::history::{History, Recorder};
 use crate::hosts::{HarnessError, Result};
-use crate::report::{FORMAT, Parameters, RunResults, latencies};
+use crate::nemesis::InjectedFault;
+use crate::report::{CrashReport, FORMAT, Parameters, RunResults, latencies};
 
 pub(super) const INTERRUPTED: &str =
     "the run was interrupted, so only the recorded part of its history was checked";
+
+/// The history of a run, and everything else that was observed before the history is checked.
+pub(super) struct RunOutput {
+    pub history: History,
+    pub faults: Vec<InjectedFault>,
+    pub crashes: Vec<CrashReport>,
+    pub observations: Observations,
+}
 
 /// Returns the results to report if the run is interrupted.
 pub(super) fn initial_results(parameters: &Parameters) -> RunResults {

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::load::ClientLoad;
+use super::observations::Observations;
 use super::subscribers::Subscribers;
-use super::{Observations, RunProgress, TestRun, finding};
+use super::{RunProgress, TestRun, finding};
 use crate::check::Anomaly;
 use crate::history::Recorder;
 use crate::hosts::{Crash, ReplicaComparison, Result, TestCluster};
