@@ -62,7 +62,7 @@ pub struct BenchOptions {
     /// The etcd binary. Debian's package etcd-server installs it as `etcd`.
     #[arg(long, env = "ETCD", default_value = "etcd", value_name = "FILE")]
     pub etcd: PathBuf,
-    /// An older kvorum binary, which the sections that compare kvorum with itself also measure.
+    /// Another kvorum binary, which the sections that compare kvorum with itself also measure.
     #[arg(long, value_name = "FILE")]
     pub baseline: Option<PathBuf>,
     /// A Python interpreter that has the packages kvorum, psycopg and temporalio, for the sections `overview` and `wide`.

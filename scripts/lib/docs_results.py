@@ -141,7 +141,6 @@ def scale_table(part):
         [row["operation"], f"{row['clients']:,}", row["system"], rate(row), p99(row), cost(row["server_cpu_us_per_op"]),
          *(cost(row["costs_per_op"][field]) for field in COSTS), f"{row['errors']:,}"]
         for row in part["results"]
-        if row["system"] != "baseline"
     ]
     return table(["Operation", "Clients", "System", "Per s", "p99", "All nodes, µs", *COSTS.values(), "Errors"], rows)
 
@@ -155,7 +154,6 @@ def other_part(name, part):
         [row["operation"], row["system"], rate(row), f"{row['p50_us'] / 1000:,.1f} ms" if has_latency(row) else "", p99(row),
          f"{row['server_cpu_us_per_op']:,.1f} µs", f"{row['errors']:,}"]
         for row in part["results"]
-        if row["system"] != "baseline"
     ]
     if rows and name in COST_PARTS:
         blocks.append(scale_table(part))
@@ -289,9 +287,11 @@ def collect_bench(directory, run):
         if name == "overview" and not docs_overview.is_complete(part):
             print("overview: not stored, because the chart needs all its loads from one run")
             continue
+        # The pages show only the current program.
+        part["results"] = [row for row in part["results"] if row["system"] != "baseline"]
         if name == "overview":
-            # The pages don't show the ratios, and no older program.
-            rows, part["metrics"] = [row for row in part["results"] if row["system"] != "baseline"], {}
+            # The pages don't show the ratios.
+            rows, part["metrics"] = part["results"], {}
         else:
             rows = [{field: row[field] for field in fields + ["costs_per_op"] * (name in COST_PARTS)} for row in part["results"]]
         peer = {"etcd": part["etcd_version"].split()[-1]} if any(row["system"] == "etcd" for row in rows) else {}

@@ -52,15 +52,19 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
     let file = import::write_file(keys, row)?;
     let setup = ServerSetup {
         keys,
+        environment: vec![("KVORUM_MEMORY_MIB", MEMORY_LIMIT_MIB.to_string())],
         ..ServerSetup::new(1, USER_SHARDS)
     };
-    let environment = vec![("KVORUM_MEMORY_MIB", MEMORY_LIMIT_MIB.to_string())];
-    let limited = ServerSetup {
-        environment,
-        ..setup.clone()
-    };
-    let mut clusters =
-        vec![start_and_import("kvorum", &options.kvorum, limited, file.path(), results).await?];
+    let mut clusters = vec![
+        start_and_import(
+            "kvorum",
+            &options.kvorum,
+            setup.clone(),
+            file.path(),
+            results,
+        )
+        .await?,
+    ];
     sleep(PURGE_TIME).await;
     results.add_metric(
         LOG_MIB,

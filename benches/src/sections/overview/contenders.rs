@@ -20,9 +20,6 @@ use crate::system::etcd_leader;
 const PYTHON_CLIENT: &str = include_str!("../../../python/client.py");
 /// The servers finish their background work in this time after a load, and it counts as part of the load.
 const COOL_DOWN: Duration = Duration::from_millis(100);
-/// Each process of `kvorum bench` gets this many keys fewer than the previous one. A baseline may draw the same random
-/// numbers in every process, which would otherwise choose the same keys.
-const KEY_COUNT_STEP: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Contender {
@@ -215,12 +212,11 @@ impl<'a> Clusters<'a> {
 
         let address = cluster.address();
         let mut commands = Vec::new();
-        for process in 0..workload.clients.processes as u64 {
+        for _ in 0..workload.clients.processes {
             let mut command = self.client(contender)?;
-            let keys = KEYS - KEY_COUNT_STEP * process;
             command.args([workload.load.name(), "--endpoints", &address]);
             command.args(["--clients", &workload.clients.callers_each.to_string()]);
-            command.args(["--keys", &keys.to_string()]);
+            command.args(["--keys", &KEYS.to_string()]);
             command.args(["--value-bytes", &workload.value_bytes.to_string()]);
             command.args(["--seconds", &workload.length.as_secs().to_string()]);
             commands.push(command);
