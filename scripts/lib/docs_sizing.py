@@ -10,7 +10,6 @@ LOADS = {"idle": "idle", "puts": "puts", "gets": "gets", "transactions": "transa
 WORK = {"messages": "Messages", "bytes": "Bytes", "entries": "Log entries", "syncs": "Syncs", "oracle_requests": "Oracle requests"}
 TIMESTAMPS_PER_S = 4096 * 1000
 BACKUP_RESULTS = "docs/results/backup/results.json"
-BACKUP_BASELINE = "ea700281"
 TERABYTE_BYTES = 10**12
 
 
@@ -68,11 +67,10 @@ def timestamps(part):
 
 def backup_costs(part):
     rows = []
-    for row in sorted(part["results"], key=lambda row: (row["step"], row["program"] == "baseline", row["mib"])):
-        step = row["step"] if row["program"] == "current" else f"{row['step']}, at commit {BACKUP_BASELINE}"
+    for row in sorted(part["results"], key=lambda row: (row["step"], row["mib"])):
         cpu = [f"{row[name]:.1f} s" for name in ("command_cpu_s", "nodes_cpu_s", "total_cpu_s")]
         memory = [f"{row[name]:,.0f} MiB" for name in ("command_peak_mib", "node_peak_mib")]
-        rows.append([step, f"{row['mib']:,} MiB", *cpu, *memory])
+        rows.append([row["step"], f"{row['mib']:,} MiB", *cpu, *memory])
     header = ["", "Values", "CPU, command", "CPU, three nodes", "CPU, total", "Peak memory, command", "Peak memory, a node"]
     return "\n\n".join([paragraph(origin(part)), table(header, rows)])
 

@@ -115,9 +115,9 @@ async fn a_single_addition_names_its_bound_and_writes_nothing() {
     assert_out_of_bounds(client.add_within("n", 1, 0..8).await, "n");
 
     const USED: Table<String, i64> = Table::new("used");
-    let first = client.table(&USED).add_within("acme", 2, ..=3).await;
+    let first = client.table(USED).add_within("acme", 2, ..=3).await;
     assert_eq!(first.expect("fits").value, 2);
-    let second = client.transact(async |txn| txn.table(&USED).add_within("acme", 2, ..=3));
+    let second = client.transact(async |txn| txn.table(USED).add_within("acme", 2, ..=3));
     assert!(second.await.is_err_and(|error| error.is_out_of_bounds()));
 
     let batch = Batch::new()

@@ -90,7 +90,7 @@ async fn a_tenant_with_tuple_keys_sees_no_other_element_with_the_same_value() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("seven", "read keys (7,), read index shared");
     let (root, seven) = (cluster.client("root").await, cluster.client("seven").await);
-    for key in [pack(&(7_i64, "a")), pack(&(8_i64, "a"))] {
+    for key in [pack((7_i64, "a")), pack((8_i64, "a"))] {
         root.put(key, "{}").await.expect("written");
     }
     let spec = IndexSpec::new("shared", IndexKind::Value).on("tenant=key-element:0");
@@ -103,9 +103,7 @@ async fn a_tenant_with_tuple_keys_sees_no_other_element_with_the_same_value() {
     };
     assert_eq!(query(7).page().await.expect("allowed").items.len(), 1);
     assert_denied(query(8).page().await, "add a filter");
-    root.put(pack(&(7.0_f64, "a")), "{}")
-        .await
-        .expect("written");
+    root.put(pack((7.0_f64, "a")), "{}").await.expect("written");
     assert_denied(query(7).page().await, "also selects rows");
 }
 

@@ -66,6 +66,7 @@ impl RequestAdmission {
         memory: &mut ReplyMemory,
     ) -> Reply {
         let started_at = Instant::now();
+        let started_unix_ms = now_unix_ms();
         let kind = RequestKind::of(&request);
         let is_wait = request_kind::is_wait(&request);
         let class = request_kind::traffic_class(&request);
@@ -84,10 +85,17 @@ impl RequestAdmission {
             match caller.principal {
                 // Nodes have full access. So do anonymous callers, who get here only without TLS.
                 Principal::Node | Principal::Anonymous => {
-                    self.execute(caller, request, memory).await
+                    self.execute(caller, request, memory, started_unix_ms).await
                 }
                 Principal::Root | Principal::User { .. } => {
-                    Box::pin(self.call_as_user(caller, is_delegated, request, memory)).await
+                    Box::pin(self.call_as_user(
+                        caller,
+                        is_delegated,
+                        request,
+                        memory,
+                        started_unix_ms,
+                    ))
+                    .await
                 }
             }
         };
@@ -99,7 +107,7 @@ impl RequestAdmission {
         kind.record(took, error);
         if let Some(class) = counted_class(class, is_wait, error) {
             let traffic = &self.dispatcher.node.member.traffic;
-            traffic.record(now_unix_ms(), class, took);
+            traffic.record(started_unix_ms + took.as_millis() as u64, class, took);
         }
         let ended = EndedRequest {
             kind,
@@ -122,6 +130,7 @@ impl RequestAdmission {
         is_delegated: bool,
         mut request: Box<Request>,
         memory: &mut ReplyMemory,
+        started_unix_ms: u64,
     ) -> Result<Reply> {
         // Administrative actions and denials go to the audit log. `action` is a name and a target.
         let feature = self.dispatcher.features.of_request(&request);
@@ -173,12 +182,12 @@ impl RequestAdmission {
         let is_list = lists_consumers(&request);
 
         let result = match &action {
-            None => self.execute(caller, request, memory).await,
+            None => self.execute(caller, request, memory, started_unix_ms).await,
             Some((action, target)) => {
                 let audited = Box::pin(audit.record(
                     caller,
                     (action, target),
-                    self.execute(caller, request, memory),
+                    self.execute(caller, request, memory, started_unix_ms),
                 ));
                 audited.await
             }
@@ -247,6 +256,7 @@ impl RequestAdmission {
         caller: &Caller,
         mut request: Box<Request>,
         memory: &mut ReplyMemory,
+        started_unix_ms: u64,
     ) -> Result<Reply> {
         // Reject a client's write if too many are in progress: a longer queue would only add latency.
         let is_client = !matches!(caller.principal, Principal::Node);
@@ -256,7 +266,11 @@ impl RequestAdmission {
             None
         };
 
-        observation::record_keys(&self.dispatcher.node.member.hot_keys, &request);
+        observation::record_keys(
+            &self.dispatcher.node.member.hot_keys,
+            &request,
+            started_unix_ms,
+        );
 
         // Most values are small, so a get reserves nothing in advance, and is repeated if there is no memory for its value.
         // While memory is short, it does reserve. Otherwise, thousands of gets could read large values only to drop them.

@@ -39,11 +39,10 @@ pub fn requester(caller: &Caller, request: &Request) -> Requester {
 }
 
 /// Counts the single keys that a request reads or writes.
-pub fn record_keys(hot_keys: &HotKeys, request: &Request) {
+pub fn record_keys(hot_keys: &HotKeys, request: &Request, now_unix_ms: u64) {
     use v1::step::Step;
     use v1::write::Write;
 
-    let now_unix_ms = now_unix_ms();
     let read = |key: &[u8]| hot_keys.reads.record(now_unix_ms, key);
     let write = |key: &[u8]| hot_keys.writes.record(now_unix_ms, key);
     match request {
