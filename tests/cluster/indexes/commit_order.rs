@@ -122,6 +122,15 @@ async fn a_reader_gets_each_row_of_concurrent_writers_once_and_in_commit_order()
         client.query("trail").page().await.expect("a page").position,
         None
     );
+    for length in 2..position.len() {
+        let cut = of_tenant(&client, "acme").after(position.slice(..length));
+        let error = cut.page().await.expect_err("the position is incomplete");
+        assert!(error.message.contains("malformed"), "{error}");
+    }
+    let confused = of_tenant(&client, "acme").page_token(position);
+    let error = confused.page().await.expect_err("not a page token");
+    assert!(error.message.contains("pass it as `after`"), "{error}");
+
     let unique = IndexSpec::new("once", IndexKind::Unique).on("commit-ts");
     let error = client.indexes().create(unique).await.expect_err("refused");
     assert!(error.message.contains("the kind value"), "{error}");

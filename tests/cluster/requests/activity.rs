@@ -76,6 +76,14 @@ async fn the_holder_of_a_lock_is_listed_logged_and_cancelled() {
         }
     }
 
+    // A commit without reads is rolled back first, and then waits in its next attempt.
+    let hasty = client.with_deadline(Duration::from_secs(5));
+    let blind = hasty.transact(async |txn| txn.put("quota/acme", "blind"));
+    let error = blind.await.expect_err("the lock is held");
+    for part in ["quota/acme", "nightly report"] {
+        assert!(error.message.contains(part), "{error}");
+    }
+
     // A locking read and a put both wait.
     wait_for_locks(&client, 1).await;
     let waiter = hold(&client, "quota/acme", "waiter", &finish);

@@ -163,6 +163,12 @@ fn wrong_roles(name: &str, grants: &str) -> Vec<String> {
         _ if name.to_lowercase().starts_with("lease") && name != "Leases/PutWithLease" => {
             wrong.push("admin saga trip".into())
         }
+        // These need a grant for any keys, and are then restricted to them: see tenants.rs.
+        _ if name.starts_with("Activity/")
+            && !["Activity/EstimateSize", "Activity/CountKeys"].contains(&name) =>
+        {
+            wrong.push("admin saga trip".into())
+        }
         _ if LISTS.contains(&name) => wrong.push(ANY_GRANT.into()),
         _ => wrong.push(OTHER_OBJECTS.into()),
     }

@@ -23,7 +23,7 @@
 //! | overdraft, tried first | any | 13/16 | its share, plus 1/8 of the pool |
 //! | brief, with the [turn](crate::read_steps), tried first | any | 14/16 | its share, plus 3/16 of the pool |
 //! | any, tried first | [own work](crate::own_work), below its guarantee | no limit | no limit |
-//! | small, tried first | own work | all of it | no limit |
+//! | small, tried first | own work | all of it | half of the pool |
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -342,7 +342,8 @@ impl MemoryAccount {
         if matches!(self.0.owner, AccountOwner::OwnWork) {
             let is_guaranteed = own_bytes < own_work::guaranteed_bytes(pool.size_bytes);
             let is_free = pool.used_bytes.load(SeqCst) + more_bytes <= pool.size_bytes;
-            if is_guaranteed || (request.is_small() && is_free) {
+            let may_pass_large = request.is_small() && own_bytes < self.max_bytes() && is_free;
+            if is_guaranteed || may_pass_large {
                 return Ok(());
             }
         } else if held_bytes.saturating_add(more_bytes) > self.max_bytes() {

@@ -2,7 +2,7 @@
 //!
 //! Each has a share, like the account of a user. It also has a *guarantee*: while it uses less than that, a reservation of
 //! any size succeeds. So users can slow this work down, but never stop it, and no piece of it is too large. Beyond the
-//! guarantee, small reservations may use all free memory, so that they don't wait for a large one.
+//! guarantee, small reservations may use free memory up to half of the pool, so that they don't wait for a large one.
 //!
 //! Work that waits for other work must have another account. Otherwise, the coordinators of two nodes could each hold the
 //! memory that the other's participant needs. Replication, cleanup and recovery reserve nothing here.

@@ -327,6 +327,12 @@ impl TransactionBuilder {
             };
 
             let error = locks.explain(error);
+            // If the deadline has passed, the previous conflict is reported. It may not name the lock.
+            if let Some(last) = &mut state.last
+                && let Some(waiting) = locks.wait_timeout()
+            {
+                last.message = waiting.message;
+            }
 
             // An attempt that locks more keys waits for these locks, so it needs no backoff.
             let locks_more = plan.after_failure(&txn, &error, state.attempts);

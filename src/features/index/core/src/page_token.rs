@@ -72,6 +72,11 @@ impl PageToken {
                 token.len()
             )));
         }
+        if super::position::contents(token).is_some() {
+            return Err(Error::invalid(
+                "the page token is a position in the commit order: pass it as `after` instead",
+            ));
+        }
         let Some((origin, token)) = Self::parse(token) else {
             return Err(invalid(
                 "is malformed, or was created by another version of kvorum".into(),

@@ -13,11 +13,13 @@
 //!
 //! | bytes | contents |
 //! | --- | --- |
-//! | 1 | version of the format, currently 1. The position before all entries has only this byte |
+//! | 1 | version of the format, currently 1. The position before all entries has only this byte, and no checksum |
 //! | 2 | the length of the fixed fields in the key |
 //! | rest | the key of the last entry that was read, without the index's header |
+//! | 4 | checksum of all bytes before it |
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::layout::RowKey;
 use super::{FieldSource, QueryPlan, SortOrder};
@@ -26,6 +28,19 @@ use kvorum_types::{Direction, Error, Result, key_after};
 const FORMAT: u8 = 1;
 /// The position before all entries.
 pub(super) const START: Bytes = Bytes::from_static(&[FORMAT]);
+
+fn checksum(bytes: &[u8]) -> [u8; 4] {
+    (xxh3_64(bytes) as u32).to_be_bytes()
+}
+
+/// Returns the bytes between the format and the checksum, or `None` if this is not a complete position.
+pub(super) fn contents(position: &[u8]) -> Option<&[u8]> {
+    let (body, stored) = position.split_last_chunk()?;
+    if *stored != checksum(body) {
+        return None;
+    }
+    body.strip_prefix(&START[..])
+}
 
 impl QueryPlan {
     /// Returns the number of fields before `commit-ts`, if the results are rows in commit order.
@@ -45,6 +60,7 @@ impl QueryPlan {
         let mut position = BytesMut::from(&START[..]);
         position.put_u16(u16::try_from(fixed_bytes).expect("index keys are shorter"));
         position.put_slice(&key[self.header.len()..]);
+        position.put_slice(&checksum(&position));
         Some(position.freeze())
     }
 
@@ -66,7 +82,7 @@ impl QueryPlan {
                 "the position is malformed, or comes from a query with other values for the fields before commit-ts",
             )
         };
-        let mut rest = position.strip_prefix(&START[..]).ok_or_else(foreign)?;
+        let mut rest = contents(position).ok_or_else(foreign)?;
         let fixed_bytes = usize::from(rest.try_get_u16().map_err(|_| foreign())?);
         let key = [&self.header[..], rest].concat();
         let fixed = key

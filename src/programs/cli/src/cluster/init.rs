@@ -39,8 +39,8 @@ pub struct Args {
     /// The gRPC addresses of all nodes. [default: the addresses of --endpoints]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     nodes: Vec<String>,
-    /// The number of shards for your keys. Without --sample-keys, text keys and tuples are each divided into N
-    /// ranges by their first two characters. With more than one shard, the cluster also creates shards for its own
+    /// Divides your keys into N shards. Without --sample-keys, text keys and tuples are each divided into N
+    /// ranges by their first two characters, which gives 2N - 1 shards. With more than one shard, the cluster also creates shards for its own
     /// records, for indexes and for sagas. [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "split_key", value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
     shards: Option<u32>,

@@ -63,7 +63,7 @@ pub struct Args {
     /// automatically.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// The number of shards of a new cluster, as in `kvorum cluster init`. A single shard is fastest on one machine.
+    /// Divides the text keys and the tuples of a new cluster into N shards each, as in `kvorum cluster init`. A single shard is fastest on one machine.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
     shards: u32,
     /// A file with sample keys or tuples, one per line. Each shard of a new cluster gets about the same number of them.
