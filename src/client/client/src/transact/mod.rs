@@ -326,12 +326,15 @@ impl TransactionBuilder {
                 },
             };
 
-            let error = locks.explain(error);
-            // If the deadline has passed, the previous conflict is reported. It may not name the lock.
-            if let Some(last) = &mut state.last
-                && let Some(waiting) = locks.wait_timeout()
-            {
-                last.message = waiting.message;
+            let mut error = locks.explain(error);
+            // A wait for a lock has used up the time. The conflicts that are then reported may not name this lock.
+            if let Some(waiting) = locks.wait_timeout() {
+                let errors = [Some(&mut error), state.last.as_mut()]
+                    .into_iter()
+                    .flatten();
+                for conflict in errors.filter(|error| error.kind == ErrorKind::Conflict) {
+                    conflict.message.clone_from(&waiting.message);
+                }
             }
 
             // An attempt that locks more keys waits for these locks, so it needs no backoff.

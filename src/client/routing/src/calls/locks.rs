@@ -37,6 +37,8 @@ const MAX_CONTENDED_KEYS: usize = 256;
 /// A transaction that has had locks for this long asks before its commit whether it was cancelled. A younger one saves
 /// this request, so a cancellation returns only after this time.
 pub(super) const CANCELLABLE_AFTER: Duration = Duration::from_millis(250);
+/// A request can time out this long before its deadline.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 const FIRST_ROUND: u32 = 1;
 
 /// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
@@ -98,7 +100,7 @@ struct HeldLockState {
     is_cancelled: bool,
     /// When the first lock of this round was requested.
     first_requested_at: Option<Instant>,
-    /// While the transaction waits for a lock: the key and its holder, for an error message.
+    /// If the last wait for a lock has not succeeded: the key and its holder, for an error message.
     current_wait: Option<String>,
 }
 
@@ -114,6 +116,7 @@ impl HeldLockState {
             releases: self.releases + 1,
             is_closed: self.is_closed,
             is_cancelled: self.is_cancelled,
+            current_wait: self.current_wait.take(),
             ..Self::default()
         };
         std::mem::replace(self, next)
@@ -248,10 +251,15 @@ impl HeldLocks {
         }
     }
 
-    /// Returns the error for a timeout, with the key and the holder, if the transaction is waiting for a lock.
+    /// Returns the error for a timeout, with the key and the holder, if the transaction has waited for a lock until
+    /// its deadline.
     pub fn wait_timeout(&self) -> Option<Error> {
         let state = self.state.lock();
         let lock = state.current_wait.as_ref()?;
+        let until = self.connection.deadline.until();
+        if until.is_ok_and(|until| until > Instant::now() + DEADLINE_MARGIN) {
+            return None;
+        }
         Some(Error::unavailable(format!(
             "the deadline passed during the wait for {lock}. Nothing was written: retry later, or see the holder with \
              `kvorum locks`"
