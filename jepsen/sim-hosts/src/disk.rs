@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::file_contents::FileContents;
 use crate::stored_rows::NumberedRows;
+use kvorum_jepsen_hosts::power::{AppendOrder, FileContents};
 
 pub const DISK_BYTES: u64 = 16 << 30;
 
@@ -167,7 +167,9 @@ impl MachineDisk {
         }
         for inode in self.inodes.values() {
             if let DiskInode::File(file) = inode {
-                file.lock().cut_power();
+                let loss_ratio = [1.0, 1.0, 0.5, 0.1][rand::random_range(0..4)];
+                file.lock()
+                    .cut_power(loss_ratio, AppendOrder::Any, &mut rand::rng());
             }
         }
     }

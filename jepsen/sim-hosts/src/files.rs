@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::disk::{DISK_BYTES, DiskInode, MachineDisk};
-use crate::file_contents::FileContents;
 use crate::world;
+use kvorum_jepsen_hosts::power::FileContents;
 use kvorum_platform::fs::{FileHandle, FileOperations, FileSystem, FileSystemSpace, OpenMode};
 
 pub struct SimulatedFileSystem;

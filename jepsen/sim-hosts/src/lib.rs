@@ -15,7 +15,6 @@
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
-mod file_contents;
 mod network;
 mod stored_rows;
 

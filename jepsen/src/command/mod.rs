@@ -68,12 +68,7 @@ struct Args {
     #[arg(long, value_name = "MS", default_value_t = 4_000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
     deadline: u64,
     /// Read level: linearizable-leader, linearizable-balanced, snapshot or bounded
-    #[arg(
-        long = "reads",
-        alias = "read-level",
-        value_name = "LEVEL",
-        default_value_t
-    )]
+    #[arg(long = "reads", value_name = "LEVEL", default_value_t)]
     read_level: WorkloadReadLevel,
     /// The kvorum executable to test
     #[arg(

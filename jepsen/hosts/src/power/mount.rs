@@ -376,7 +376,7 @@ impl Filesystem for VolumeFilesystem {
         reply: ReplyData,
     ) {
         match self.0.volume.lock().read(ino.0, offset, size as usize) {
-            Ok(bytes) => reply.data(bytes),
+            Ok(bytes) => reply.data(&bytes),
             Err(refused) => reply.error(errno(refused)),
         }
     }

@@ -11,21 +11,20 @@
 //!   abcdef    the second write had already reached the disk
 //! ```
 //!
-//! A seed determines whether all unsynced writes are lost, or whether some of them have reached the disk. Any
-//! of them may survive, regardless of their order, and they may be torn.
+//! A seed determines whether all unsynced writes are lost, or whether some of their sectors have reached the
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::ops::Range;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use super::file_contents::{AppendOrder, FileContents};
+
 /// The inode number of a file or directory.
 pub type Ino = u64;
 pub const ROOT: Ino = 1;
-/// The size of an atomic write. Larger writes may be torn.
-const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VolumeError {
@@ -59,13 +58,7 @@ enum Inode {
 
 #[derive(Clone, Debug)]
 struct VolumeFile {
-    live: Vec<u8>,
-    durable: Vec<u8>,
-    /// The byte ranges that were written since the last sync, in the order of the writes.
-    unsynced: Vec<Range<usize>>,
-    /// The smallest size to which the file was truncated since the last sync. The next sync deletes the
-    /// durable data after this size, even if the file has grown again.
-    shortest: usize,
+    contents: FileContents,
     /// The number of open handles. A file without a name exists until all its handles are closed.
     opens: u32,
 }
@@ -124,12 +117,13 @@ impl Volume {
         for inode in self.inodes.values_mut() {
             match inode {
                 Inode::File(file) => {
-                    if keeps_some {
-                        file.keep_some(&mut rng);
-                    }
-                    file.live.clone_from(&file.durable);
-                    file.unsynced.clear();
-                    file.shortest = usize::MAX;
+                    let loss_ratio = if keeps_some {
+                        [0.0, 0.01, 0.1, 0.5][rng.random_range(0..4)]
+                    } else {
+                        1.0
+                    };
+                    file.contents
+                        .cut_power(loss_ratio, AppendOrder::DataFirst, &mut rng);
                     file.opens = 0;
                 }
                 Inode::Directory { live, durable } => live.clone_from(durable),
@@ -163,7 +157,7 @@ impl Volume {
     pub fn attributes(&self, ino: Ino) -> Result<Attributes> {
         self.check_on()?;
         let (size_bytes, is_directory) = match self.inode(ino)? {
-            Inode::File(file) => (file.live.len() as u64, false),
+            Inode::File(file) => (file.contents.length(), false),
             Inode::Directory { .. } => (0, true),
         };
         let links = if is_directory {
@@ -190,7 +184,11 @@ impl Volume {
 
     /// Creates and opens a file.
     pub fn create(&mut self, parent: Ino, name: &OsStr) -> Result<Attributes> {
-        let ino = self.add(parent, name, Inode::File(VolumeFile::opened()))?;
+        let file = VolumeFile {
+            contents: FileContents::default(),
+            opens: 1,
+        };
+        let ino = self.add(parent, name, Inode::File(file))?;
         self.attributes(ino)
     }
 
@@ -273,12 +271,14 @@ impl Volume {
     }
 
     /// Reads up to `size` bytes from `offset`.
-    pub fn read(&self, ino: Ino, offset: u64, size: usize) -> Result<&[u8]> {
-        let live = &self.file(ino)?.live;
-        let from = usize::try_from(offset)
-            .unwrap_or(usize::MAX)
-            .min(live.len());
-        Ok(&live[from..from.saturating_add(size).min(live.len())])
+    pub fn read(&self, ino: Ino, offset: u64, size: usize) -> Result<Vec<u8>> {
+        let contents = &self.file(ino)?.contents;
+        let from = offset.min(contents.length());
+        let mut bytes = vec![0; size.min((contents.length() - from) as usize)];
+        contents
+            .read(&mut bytes, from as usize)
+            .expect("the range is within the file");
+        Ok(bytes)
     }
 
     /// Writes bytes at `offset`. A gap after the current end is filled with zeros.
@@ -286,29 +286,23 @@ impl Volume {
         let from = usize::try_from(offset).map_err(|_| VolumeError::Full)?;
         let until = from.checked_add(bytes.len()).ok_or(VolumeError::Full)?;
         self.reserve(ino, until)?;
-        let file = self.file_mut(ino)?;
-        file.live[from..until].copy_from_slice(bytes);
-        match file.unsynced.last_mut().filter(|last| last.end == from) {
-            Some(last) => last.end = until,
-            None => file.unsynced.push(from..until),
-        }
+        self.file_mut(ino)?.contents.write(bytes, from);
         Ok(())
     }
 
     pub fn truncate(&mut self, ino: Ino, size_bytes: u64) -> Result<()> {
         let size = usize::try_from(size_bytes).map_err(|_| VolumeError::Full)?;
         self.reserve(ino, size)?;
-        let file = self.file_mut(ino)?;
-        let before = file.live.len();
-        file.live.truncate(size);
-        file.shortest = file.shortest.min(size);
-        self.used_bytes -= before.saturating_sub(size) as u64;
+        let contents = &mut self.file_mut(ino)?.contents;
+        let freed_bytes = contents.length().saturating_sub(size_bytes);
+        contents.set_length(size);
+        self.used_bytes -= freed_bytes;
         Ok(())
     }
 
     /// Persists the contents of a file.
     pub fn sync_file(&mut self, ino: Ino) -> Result<()> {
-        self.file_mut(ino)?.sync();
+        self.file_mut(ino)?.contents.sync();
         self.syncs += 1;
         Ok(())
     }
@@ -385,18 +379,14 @@ impl Volume {
         Ok(ino)
     }
 
-    /// Extends a file to at least `size` bytes.
+    /// Takes the space that a file needs to grow to `size` bytes.
     fn reserve(&mut self, ino: Ino, size: usize) -> Result<()> {
         let free = self.capacity_bytes.saturating_sub(self.used_bytes);
-        let file = self.file_mut(ino)?;
-        let more = size.saturating_sub(file.live.len());
-        if more as u64 > free {
+        let more = (size as u64).saturating_sub(self.file(ino)?.contents.length());
+        if more > free {
             return Err(VolumeError::Full);
         }
-        if more > 0 {
-            file.live.resize(size, 0);
-        }
-        self.used_bytes += more as u64;
+        self.used_bytes += more;
         Ok(())
     }
 
@@ -420,68 +410,17 @@ impl Volume {
             kept.contains(ino) || matches!(inode, Inode::File(file) if file.opens > 0)
         });
         let size = |inode: &Inode| match inode {
-            Inode::File(file) => file.live.len() as u64,
+            Inode::File(file) => file.contents.length(),
             Inode::Directory { .. } => 0,
         };
         self.used_bytes = self.inodes.values().map(size).sum();
     }
 }
 
-impl VolumeFile {
-    fn opened() -> Self {
-        let live = Vec::new();
-        let durable = Vec::new();
-        let unsynced = Vec::new();
-        Self {
-            live,
-            durable,
-            unsynced,
-            shortest: usize::MAX,
-            opens: 1,
-        }
-    }
-
-    fn sync(&mut self) {
-        let written = std::mem::take(&mut self.unsynced);
-        self.durable
-            .truncate(std::mem::replace(&mut self.shortest, usize::MAX));
-        self.durable.resize(self.live.len(), 0);
-        for range in written {
-            let until = range.end.min(self.live.len());
-            if range.start < until {
-                self.durable[range.start..until].copy_from_slice(&self.live[range.start..until]);
-            }
-        }
-    }
-
-    /// Persists a random selection of the unsynced writes, as a disk may do before its power is cut.
-    fn keep_some(&mut self, rng: &mut SmallRng) {
-        for range in std::mem::take(&mut self.unsynced) {
-            if rng.random_bool(0.5) {
-                continue;
-            }
-            let sectors = range.len() / SECTOR_BYTES;
-            let torn = range.start + rng.random_range(0..=sectors) * SECTOR_BYTES;
-            let until = if rng.random_bool(0.5) {
-                range.end
-            } else {
-                torn
-            }
-            .min(self.live.len());
-            if range.start >= until {
-                continue;
-            }
-            if self.durable.len() < until {
-                self.durable.resize(until, 0);
-            }
-            self.durable[range.start..until].copy_from_slice(&self.live[range.start..until]);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::power::file_contents::SECTOR_BYTES;
 
     fn name(name: &str) -> &OsStr {
         OsStr::new(name)
@@ -502,12 +441,7 @@ mod tests {
 
     fn content(volume: &Volume, file: &str) -> Option<Vec<u8>> {
         let found = volume.lookup(ROOT, name(file)).ok()?;
-        Some(
-            volume
-                .read(found.ino, 0, usize::MAX)
-                .expect("a file")
-                .to_vec(),
-        )
+        Some(volume.read(found.ino, 0, usize::MAX).expect("a file"))
     }
 
     #[test]
@@ -570,7 +504,7 @@ mod tests {
     fn some_power_cuts_keep_a_part_of_unsynced_writes() {
         let whole = vec![7_u8; 64 * SECTOR_BYTES];
         let mut lengths = BTreeSet::new();
-        for seed in 0..64 {
+        for seed in 0..256 {
             let mut volume = Volume::new(1 << 20);
             let ino = create(&mut volume, "a");
             volume.sync_directory(ROOT).expect("the sync succeeds");

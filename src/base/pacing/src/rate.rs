@@ -1,43 +1,32 @@
 //! A token bucket for rate limits.
 //!
-//! It uses the generic cell rate algorithm (GCRA) of the [governor crate].
-//!
-//! The only state is the time at which the bucket is full again. It is stored here, not in governor, whose own
-//! limiters can't change their rate, reserve tokens, or check without taking.
-//!
-//! [governor crate]: https://github.com/boinkor-net/governor
+//! It uses the generic cell rate algorithm (GCRA). The only state is the time at which the bucket is full again, and
+//! taking a token moves this time by one interval. The limiters of the `governor` crate don't fit: they can't change
+//! their rate, reserve tokens, or check without taking.
 
-use std::cell::Cell;
-use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use governor::Quota;
-use governor::middleware::NoOpMiddleware;
-use governor::nanos::Nanos;
-use governor::state::{NotKeyed, StateStore};
-
-/// An empty bucket fills within this time, however low its rate is. governor's times overflow after 584 years.
+/// An empty bucket fills within this time, however low its rate is. This keeps the times from overflowing.
 const MAX_FILL_TIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// A token bucket that starts full. The interval between tokens is rounded to nanoseconds, so rates above ten
 /// million per second are inexact: count KiB instead of bytes.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
-    quota: Quota,
+    /// The time in which the bucket gains one token.
+    interval: Duration,
+    burst: u32,
     full_at: Option<Instant>,
 }
 
 impl RateLimiter {
     /// Returns a bucket that gains `rate_per_s` tokens per second, and holds `burst` tokens, but at least one.
     pub fn new(rate_per_s: f64, burst: u32) -> Self {
-        let burst = NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN);
+        let burst = burst.max(1);
         let interval = Duration::try_from_secs_f64(1.0 / rate_per_s).unwrap_or(Duration::MAX);
-        let interval = interval.clamp(Duration::from_nanos(1), MAX_FILL_TIME / burst.get());
-        let quota = Quota::with_period(interval)
-            .expect("the interval is positive")
-            .allow_burst(burst);
         Self {
-            quota,
+            interval: interval.clamp(Duration::from_nanos(1), MAX_FILL_TIME / burst),
+            burst,
             full_at: None,
         }
     }
@@ -49,40 +38,33 @@ impl RateLimiter {
 
     /// Changes the rate and the size to those of [`Self::per_second`]. Keeps the tokens that are left.
     pub fn set_rate(&mut self, rate_per_s: f64, now: Instant) {
-        let quota = Self::per_second(rate_per_s).quota;
-        if quota == self.quota {
+        let new = Self::per_second(rate_per_s);
+        if (new.interval, new.burst) == (self.interval, self.burst) {
             return;
         }
 
-        let empty_fill_time = self.quota.burst_size_replenished_in();
-        let saved_time = empty_fill_time.saturating_sub(self.fill_time(now));
-        let tokens = saved_time.div_duration_f64(self.quota.replenish_interval());
+        let saved_time = self.empty_fill_time().saturating_sub(self.fill_time(now));
+        let tokens = saved_time.div_duration_f64(self.interval);
 
-        let missing_tokens = (f64::from(quota.burst_size().get()) - tokens).max(0.0);
-        self.quota = quota;
-        self.full_at = Some(now + quota.replenish_interval().mul_f64(missing_tokens));
+        let missing_tokens = (f64::from(new.burst) - tokens).max(0.0);
+        *self = new;
+        self.full_at = Some(now + self.interval.mul_f64(missing_tokens));
     }
 
     /// Takes all `tokens`, or returns the time until they are available: ten years if they exceed the bucket's size.
     pub fn take(&mut self, tokens: u32, now: Instant) -> Result<(), Duration> {
-        let Some(tokens) = NonZeroU32::new(tokens) else {
+        if tokens == 0 {
             return Ok(());
-        };
-        if tokens > self.quota.burst_size() {
+        }
+        if tokens > self.burst {
             return Err(MAX_FILL_TIME);
         }
 
-        // Let a temporary limiter of governor decide, and take its state back.
-        let state = FillTime(Cell::new(self.fill_time(now).into()));
-        let limiter = governor::RateLimiter::<_, _, _, NoOpMiddleware<Duration>>::new(
-            self.quota, state, ZeroClock,
-        );
-        limiter
-            .check_n(tokens)
-            .map_err(|_| MAX_FILL_TIME)?
-            .map_err(|refusal| refusal.earliest_possible())?;
-        let FillTime(fill_time) = limiter.into_state_store();
-        self.full_at = Some(now + Duration::from(fill_time.get()));
+        let fill_time = self.fill_time(now) + self.interval * tokens;
+        if fill_time > self.empty_fill_time() {
+            return Err(fill_time - self.empty_fill_time());
+        }
+        self.full_at = Some(now + fill_time);
         Ok(())
     }
 
@@ -93,9 +75,9 @@ impl RateLimiter {
 
     /// Takes any number of tokens in advance. Returns how long the caller must wait before it uses them.
     pub fn reserve(&mut self, tokens: u32, now: Instant) -> Duration {
-        let fill_time = self.fill_time(now) + self.quota.replenish_interval() * tokens;
+        let fill_time = self.fill_time(now) + self.interval * tokens;
         self.full_at = Some(now + fill_time.min(MAX_FILL_TIME));
-        fill_time.saturating_sub(self.quota.burst_size_replenished_in())
+        fill_time.saturating_sub(self.empty_fill_time())
     }
 
     /// Returns the time until the bucket is full.
@@ -103,31 +85,10 @@ impl RateLimiter {
         self.full_at
             .map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
-}
 
-/// Makes governor's times relative to the time of the call.
-struct ZeroClock;
-
-impl governor::clock::Clock for ZeroClock {
-    type Instant = Duration;
-
-    fn now(&self) -> Duration {
-        Duration::ZERO
-    }
-}
-
-struct FillTime(Cell<Nanos>);
-
-impl StateStore for FillTime {
-    type Key = NotKeyed;
-
-    fn measure_and_replace<T, F, E>(&self, _: &NotKeyed, decide: F) -> Result<T, E>
-    where
-        F: Fn(Option<Nanos>) -> Result<(T, Nanos), E>,
-    {
-        let (outcome, fill_time) = decide(Some(self.0.get()))?;
-        self.0.set(fill_time);
-        Ok(outcome)
+    /// Returns the time in which an empty bucket fills.
+    fn empty_fill_time(&self) -> Duration {
+        self.interval * self.burst
     }
 }
 

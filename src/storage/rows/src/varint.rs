@@ -1,32 +1,22 @@
-//! Variable-length integers in the values of rows (LEB128): seven bits in each byte, lowest bits first.
+//! Variable-length integers in the values of rows (LEB128). Adapts `integer-encoding` to buffers that advance.
 
 use bytes::BufMut;
+use integer_encoding::VarInt;
 
 /// The maximum size of an encoded integer.
 pub const MAX_BYTES: usize = 10;
 
-pub fn put(buffer: &mut impl BufMut, mut number: u64) {
-    while number >= 0x80 {
-        buffer.put_u8(number as u8 | 0x80);
-        number >>= 7;
-    }
-    buffer.put_u8(number as u8);
+pub fn put(buffer: &mut impl BufMut, number: u64) {
+    let mut bytes = [0; MAX_BYTES];
+    let length = number.encode_var(&mut bytes);
+    buffer.put_slice(&bytes[..length]);
 }
 
 /// Removes an integer from the start of `input`. Returns `None` if it is truncated or has more than 64 bits.
 pub fn take(input: &mut &[u8]) -> Option<u64> {
-    let bytes = *input;
-    let mut number = 0;
-    for (position, &byte) in bytes.iter().take(MAX_BYTES).enumerate() {
-        number |= u64::from(byte & 0x7f) << (7 * position);
-        if byte < 0x80 {
-            *input = &bytes[position + 1..];
-            // Only one bit of the last possible byte fits into 64 bits.
-            let overflows = position == MAX_BYTES - 1 && byte > 1;
-            return if overflows { None } else { Some(number) };
-        }
-    }
-    None
+    let (number, length) = u64::decode_var(input)?;
+    *input = &input[length..];
+    Some(number)
 }
 
 #[cfg(test)]

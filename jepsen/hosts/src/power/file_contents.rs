@@ -1,13 +1,25 @@
-//! The bytes of a file, and what a power cut leaves of them.
+//! The bytes of a file, and what a power cut leaves of them. The simulated disks use the same model.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-/// A disk writes this many bytes atomically.
-const SECTOR_BYTES: usize = 512;
+use rand::{Rng, RngExt};
 
-#[derive(Clone, Default)]
+/// A disk writes this many bytes atomically.
+pub(super) const SECTOR_BYTES: usize = 512;
+
+/// The order in which appended sectors and the new length of their file reach the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AppendOrder {
+    /// A file may keep its new length, with zeros in place of the lost sectors. POSIX allows this.
+    Any,
+    /// A file ends before the first lost sector that was appended. RocksDB needs this to read its manifest.
+    DataFirst,
+}
+
+/// The current bytes of a file, and the changes since its last sync.
+#[derive(Clone, Default, Debug)]
 pub struct FileContents {
     /// The rest of the file consists of zeros, which need no memory.
     bytes: Vec<u8>,
@@ -18,10 +30,16 @@ pub struct FileContents {
 }
 
 impl FileContents {
+    /// Returns the current length in bytes.
     pub fn length(&self) -> u64 {
         self.length as u64
     }
 
+    /// Fills `buffer` from `offset`.
+    ///
+    /// # Errors
+    ///
+    /// `UnexpectedEof` if the file is too short.
     pub fn read(&self, buffer: &mut [u8], offset: usize) -> io::Result<()> {
         if offset + buffer.len() > self.length {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -30,35 +48,41 @@ impl FileContents {
         Ok(())
     }
 
+    /// Writes bytes at `offset`. A gap after the current end is filled with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: usize) {
         self.remember(offset..offset + bytes.len());
         self.overwrite(bytes, offset);
         self.length = self.length.max(offset + bytes.len());
     }
 
+    /// Truncates the file, or extends it with zeros.
     pub fn set_length(&mut self, length: usize) {
         self.remember(length..self.bytes.len());
         self.bytes.truncate(length);
         self.length = length;
     }
 
+    /// Makes all changes durable.
     pub fn sync(&mut self) {
         self.old_sectors.clear();
         self.synced_length = self.length;
     }
 
-    /// Keeps any subset of the unsynced sectors. The length ends up between the synced and the current one.
-    pub fn cut_power(&mut self) {
-        let loss_ratio = [1.0, 1.0, 0.5, 0.1][rand::random_range(0..4)];
-        for (offset, old) in std::mem::take(&mut self.old_sectors) {
-            if rand::random_bool(loss_ratio) {
-                self.overwrite(&old, offset);
+    /// Loses each unsynced sector with the probability `loss_ratio`. The length ends up between the synced and the
+    /// current one.
+    pub fn cut_power(&mut self, loss_ratio: f64, order: AppendOrder, rng: &mut impl Rng) {
+        let old = self.synced_length;
+        let mut new = self.length;
+        for (offset, sector) in std::mem::take(&mut self.old_sectors) {
+            if rng.random_bool(loss_ratio) {
+                self.overwrite(&sector, offset);
+                if order == AppendOrder::DataFirst && offset + SECTOR_BYTES > old {
+                    new = new.min(offset.max(old));
+                }
             }
         }
-        let old = self.synced_length;
-        let new = self.length;
-        self.length =
-            [old, new, rand::random_range(old.min(new)..=old.max(new))][rand::random_range(0..3)];
+        let between = rng.random_range(old.min(new)..=old.max(new));
+        self.length = [old, new, between][rng.random_range(0..3)];
         self.bytes.truncate(self.length);
         self.sync();
     }
