@@ -179,8 +179,9 @@ help_if_asked() {
 }
 
 # run_subcommand "$@": if the first argument is a subcommand, replaces this process with it. For example,
-# `scripts/bench limits` runs scripts/lib/bench-limits.
+# `scripts/bench limits` runs scripts/lib/bench/limits.
 run_subcommand() {
-  local subcommand=$root/scripts/lib/${0##*/}-${1:-}
-  if [ -f "$subcommand" ]; then exec "$subcommand" "${@:2}"; fi
+  local subcommand=$root/scripts/lib/${0##*/}/${1:-}
+  # Files with an extension are helpers, not subcommands.
+  if [[ ${1:-} != *.* && -f $subcommand ]]; then exec "$subcommand" "${@:2}"; fi
 }

@@ -52,7 +52,7 @@ def specs(objects, kind):
 
 
 def test_the_manifest_and_the_version_are_current(sandbox):
-    script = "scripts/lib/kubernetes-manifest"
+    script = "scripts/lib/generate/kubernetes-manifest"
     assert MANIFEST.read_text() == sandbox.run(ROOT / script), f"run {script} >{MANIFEST}"
     version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version

@@ -1,4 +1,4 @@
-# Generated from ../helm by scripts/lib/kubernetes-manifest. docs/guides/helm.md shows how to use it.
+# Generated from ../helm by scripts/lib/generate/kubernetes-manifest. docs/guides/helm.md shows how to use it.
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

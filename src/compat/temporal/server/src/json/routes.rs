@@ -1,4 +1,4 @@
-//! Finds the call for an HTTP request. `scripts/lib/temporal-routes` generates `routes.txt`.
+//! Finds the call for an HTTP request. `scripts/lib/generate/temporal-routes` generates `routes.txt`.
 
 use std::sync::LazyLock;
 
