@@ -28,7 +28,6 @@ const MAX_RECENT: usize = 1_000;
 #[serde(rename_all = "kebab-case")]
 pub enum WorkloadReadLevel {
     /// Reads return every acknowledged write. Only the leader of a shard serves reads.
-    #[serde(alias = "linearizable")]
     LinearizableLeader,
     /// Reads return every acknowledged write. All replicas of a shard serve reads.
     #[default]
