@@ -1,8 +1,9 @@
-//! Checks the names and the dependencies of the crates in `src` against the rules in `src/README.md`.
+//! Checks the names, the dependencies and the vocabulary of the crates in `src` against the rules in `src/README.md`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Tests may use the operating system.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
@@ -20,6 +21,45 @@ const IMPURE_LIBRARIES: [&str; 6] = [
     "tokio-stream",
     "tokio-util",
     "tonic",
+];
+
+/// The groups that make up the key-value store.
+const STORE_GROUPS: [&str; 4] = ["base", "storage", "kv", "node"];
+
+/// Text that names a feature, in lower case. "Index" and "lease" alone have other meanings, too.
+const FEATURE_NAMES: &[&str] = &[
+    "saga",
+    "workflow",
+    "temporal",
+    "nexus",
+    "etcd",
+    "query index",
+    "secondary index",
+    "unique index",
+    "index entr",
+    "projector",
+    "definitions::index",
+    "indexcatalogue",
+    "indexversion",
+    "lessor",
+    "lease_keys",
+    "lease_request",
+    "request::lease",
+];
+
+/// The ends of the paths that may name features, and the names that each may contain.
+const EXCEPTIONS: [(&str, &[&str]); 4] = [
+    // The scopes of grants are stored with their names, and every build must be able to decode them.
+    (
+        "access/src/grant.rs",
+        &["saga", "workflow", "temporal", "etcd", "query index"],
+    ),
+    // The public API has one type for all errors, and one of its causes is a duplicate value.
+    ("types/src/error.rs", &["unique index"]),
+    // An error message tells users why their transaction has grown.
+    ("txn_driver/constraints.rs", &["unique index"]),
+    // The leases and etcd's API share this check, and etcd's crate must not depend on the node.
+    ("gateway/src/leases.rs", &["lessor", "lease_request"]),
 ];
 
 /// Packages outside of the groups, such as the root package, belong to the highest layer.
@@ -98,6 +138,51 @@ fn crates_depend_only_on_permitted_layers() {
                     "{} is pure, but its dependency {name} is not",
                     package["name"]
                 ));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+/// Returns the files below a directory, except for the frozen descriptions of stored formats.
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if !path.is_dir() {
+            files.push(path);
+        } else if !path.ends_with("stored-formats") {
+            files.extend(files_below(&path));
+        }
+    }
+    files
+}
+
+#[test]
+fn the_store_names_no_feature() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
+
+    let mut violations = Vec::new();
+    for path in STORE_GROUPS
+        .iter()
+        .flat_map(|group| files_below(&src.join(group)))
+    {
+        // Binary files are test data.
+        let Ok(text) = fs::read_to_string(&path) else {
+            continue;
+        };
+        let file = path.strip_prefix(&src).unwrap().display();
+        let text = format!("{file}\n{text}").to_lowercase();
+        let exception = EXCEPTIONS.iter().find(|(end, _)| path.ends_with(end));
+
+        for name in FEATURE_NAMES {
+            let is_excepted = exception.is_some_and(|(_, names)| names.contains(name));
+            match (text.contains(name), is_excepted) {
+                (true, false) => violations.push(format!("src/{file} names a feature: {name:?}")),
+                (false, true) => {
+                    violations.push(format!("src/{file} needs no exception for {name:?}"))
+                }
+                _ => {}
             }
         }
     }

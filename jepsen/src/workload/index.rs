@@ -131,7 +131,7 @@ impl Workload for IndexWorkload {
     /// updates the indexes.
     fn fault_target(&self) -> Bytes {
         if rand::random() {
-            keyspace::index_range().start
+            keyspace::derived_range().start
         } else {
             keyspace::user_key(self.hot_key().as_bytes())
         }

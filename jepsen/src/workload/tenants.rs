@@ -115,7 +115,7 @@ impl Workload for TenantsWorkload {
 
     fn fault_target(&self) -> Bytes {
         if rand::random() {
-            keyspace::index_range().start
+            keyspace::derived_range().start
         } else {
             keyspace::user_key(self.hot_key().as_bytes())
         }

@@ -5,6 +5,7 @@
 //! To add a case for a new call, add an `attack` line to a file in the directory `cases`. Ask for as much data and as
 //! much work as one request can cause.
 
+use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_types::codec::keyspace;
 use tonic::Code;
 
@@ -106,7 +107,7 @@ fn every_call_has_a_case() {
 
 async fn run(cases: Vec<Case>) -> Attacker {
     let mut attacker = Attacker::start(1).await;
-    let place = keyspace::saga_row("fat", keyspace::SAGA_OPEN, &[]);
+    let place = saga_row("fat", SAGA_OPEN, &[]);
     let variables = [
         ("saga_place", &place[..]),
         ("user_keys", &keyspace::user_key(b"")),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::{Client, ErrorKind};
+use kvorum_definitions::index::keys::index_version_range;
 use kvorum_test_support::seeded;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -121,7 +122,7 @@ async fn write_and_kill(target: u64) {
             .expect("listed")
             .first()
             .map_or(0, |record| record.id);
-        let index_start = kvorum_types::codec::keyspace::index_version_range(id, 1).start;
+        let index_start = index_version_range(id, 1).start;
         let leader = cluster.leader_of_internal(&index_start).await;
         cluster.kill(leader);
         kills += 1;

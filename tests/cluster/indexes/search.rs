@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexKind, IndexSpec, ScanOptions, Timestamp};
+use kvorum_definitions::index::keys::{INDEX_GROUP, index_prefix, index_version_range};
 use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::NodeId;
-use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix, index_version_range};
 use serde_json::{Value, json};
 
 use super::command::run;

@@ -156,7 +156,7 @@ async fn start(kind: &str, covering: Vec<String>, rows: usize) -> (Cluster, Clie
 pub(super) async fn index_shards(cluster: &Cluster, min: usize) -> Vec<PlacedShard> {
     eventually("the shards of the index", async || {
         let mut shards = cluster.placement().await?.shards;
-        shards.retain(|shard| keyspace::index_range().contains(&shard.start));
+        shards.retain(|shard| keyspace::derived_range().contains(&shard.start));
         let is_ready = shards.len() >= min && shards.iter().all(|shard| shard.leader != 0);
         if is_ready {
             Ok(shards)

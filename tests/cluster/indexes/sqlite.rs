@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use kvorum::Client;
 use kvorum::client::{Filter, IndexKind, IndexSpec, JsonValue, QueryItem, SortOrder, field};
+use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_test_support::seeded;
-use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{SagaFilter, SagaStart, SagaView, ScanOptions, StepResolution, TaskKind};
 use kvorum::saga::{Failure, RetryPolicy, Saga, Step, Timeouts};
+use kvorum_definitions::saga::keys::saga_row;
 use kvorum_test_support::seeded;
-use kvorum_types::codec::keyspace::saga_row;
 
 use super::spawn;
 use crate::support::Cluster;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use kvorum::client::{IndexKind, IndexSpec, SagaStart};
+use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_protocol::internal::v1 as internal;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::*;
-use kvorum_types::codec::keyspace;
 use prost::Message;
 
 /// The definition of the sagas in the requests.
@@ -419,7 +419,7 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         rows: vec![message!(BackupRow, key: "\x01order/2")],
     });
     let get_saga = saga_request::What::Get(message!(SagaGet, id: "trip-1"));
-    let place = keyspace::saga_row("trip-1", keyspace::SAGA_OPEN, &[]);
+    let place = saga_row("trip-1", SAGA_OPEN, &[]);
     let backup = backup_request::What::Read(message!(BackupRead, start: "\x01", end: "\x02"));
     let divide = backup_request::What::Divide(KeyRange {
         start: "\x01".into(),

@@ -1,5 +1,6 @@
 //! A schedule of workflows continues on another node.
 
+use kvorum_definitions::saga::keys::saga_row;
 use kvorum_temporal_server::api::common::WorkflowType;
 use kvorum_temporal_server::api::enums::ScheduleOverlapPolicy;
 use kvorum_temporal_server::api::schedule::schedule_action::Action;
@@ -8,7 +9,6 @@ use kvorum_temporal_server::api::schedule::{
 };
 use kvorum_temporal_server::api::workflow::NewWorkflowExecutionInfo;
 use kvorum_temporal_server::api::{normal_queue, service as rpc};
-use kvorum_types::codec::keyspace::saga_row;
 
 use super::{QUEUE, TemporalConnection};
 use crate::support::{Cluster, WITH_TEMPORAL, eventually};

@@ -26,7 +26,7 @@ use kvorum_jepsen::workload::WorkloadKind;
 use kvorum_sim::plan::SeedPlan;
 use kvorum_sim::summary::{SeedRequest, SeedSummary};
 use kvorum_sim_hosts::{WorldOptions, cpu_time, simulate, trace};
-use kvorum_types::bugs::{self, Bug};
+use kvorum_types::bugs;
 
 /// Longer than all time limits of a run together.
 const TIME_LIMIT: Duration = Duration::from_secs(1800);
@@ -46,8 +46,8 @@ fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
     let plan = SeedPlan::new(&request)?;
     let writes_history = request.out.is_some();
     request.out.iter().try_for_each(std::fs::create_dir_all)?;
-    if let Some(bug) = request.bug.as_deref().and_then(Bug::from_name) {
-        bugs::set_for_process(bug);
+    if let Some(name) = &request.bug {
+        bugs::set_for_process(kvorum_server::injected_bug(name)?);
     }
     let log = std::env::var("KVORUM_LOG").ok();
     let tick = Duration::from_millis(TICKS_MS[request.seed as usize % TICKS_MS.len()]);

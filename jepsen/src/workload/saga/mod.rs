@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{SagaStart, ScanOptions};
 use kvorum::{Client, Error, ErrorKind};
+use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_protocol::v1::{SagaFilter, SagaHistoryEntry};
-use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -142,7 +142,7 @@ impl Workload for SagaWorkload {
     /// Returns the key of the newest saga, so that faults hit the leader that executes this saga.
     fn fault_target(&self) -> Bytes {
         let newest = id(self.started.load(Ordering::Relaxed).max(1) - 1);
-        keyspace::saga_row(&newest, keyspace::SAGA_OPEN, &[])
+        saga_row(&newest, SAGA_OPEN, &[])
     }
 
     fn saga_workers(

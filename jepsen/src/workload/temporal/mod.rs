@@ -132,10 +132,7 @@ impl Workload for TemporalWorkload {
 
     fn fault_target(&self) -> Bytes {
         // All partitions contain open workflows, so any of them will do.
-        keyspace::saga_prefix(
-            keyspace::saga_partition(&self.hot_key()),
-            keyspace::WORKFLOW_OPEN,
-        )
-        .freeze()
+        let partition = keyspace::partition_of_id(&self.hot_key());
+        keyspace::partition_prefix(partition, 0).freeze()
     }
 }

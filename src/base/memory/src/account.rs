@@ -62,7 +62,7 @@ kvorum_types::named_enum! {
         Responses = "responses",
         /// The state and the queues of long-lived streams.
         Streams = "streams",
-        /// Sagas and workflows that engines keep in memory, and the rankings of full-text searches.
+        /// What features keep in memory between calls, and can load or compute again.
         Caches = "caches",
     }
 }

@@ -10,7 +10,7 @@
 /// A kind of the node's own work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OwnWork {
-    /// The commits that the node coordinates for its background work, such as indexes and timers.
+    /// The commits that the node coordinates for its own background work, and that of its features.
     Commits,
     /// The node's parts of the transactions that other nodes coordinate.
     Participants,

@@ -24,7 +24,7 @@ pub enum ConstraintStage {
 pub enum RangeAccess {
     /// The keys are incomplete, and can be neither read nor written.
     Offline,
-    /// The keys are complete, but can't be written until their unique indexes are built.
+    /// The keys are complete, but can't be written until their write constraints can be checked.
     ReadOnly,
     /// The restore has ended.
     Online,

@@ -33,7 +33,7 @@ crate::named_enum! {
         /// Start again at a newer timestamp.
         TooOld = "too_old",
         /// The request is not allowed: for example, the credentials are wrong, the user lacks a permission, the
-        /// request names another cluster, or another process has taken over the consumer, projection or saga task.
+        /// request names another cluster, or another process has taken over the work, such as a consumer or a task.
         Denied = "denied",
         /// Stored data failed a check or has an unknown format. An operator must intervene.
         Corrupt = "corrupt",

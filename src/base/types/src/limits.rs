@@ -1,6 +1,6 @@
 //! The limits for input from clients, and the lifetimes of request ids, locks and old versions.
 //!
-//! The limits of indexes, sagas and leases are defined with these features.
+//! Features define their own limits.
 
 /// The maximum length of a key in bytes.
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
@@ -55,7 +55,7 @@ pub const MAX_SUBSCRIBED_RANGES: usize = 100;
 pub const MAX_NAME_BYTES: usize = 64;
 /// The maximum size of a gRPC message from or to clients. It has room for the largest batch and its encoding.
 pub const MAX_MESSAGE_BYTES: usize = MAX_BATCH_BYTES + 4 * 1024 * 1024;
-/// The maximum size of a page of query results or saga tasks, in bytes. By default, gRPC libraries reject
+/// The maximum size of a page of results or tasks, in bytes. By default, gRPC libraries reject
 /// messages above 4 MiB.
 pub const PORTABLE_REPLY_BYTES: usize = 3 * 1024 * 1024;
 /// The maximum age of a request id, in milliseconds: the time between the timestamp in the id and the
@@ -85,13 +85,13 @@ pub const MAX_ACTIVITY_ROWS: usize = 1000;
 /// The maximum size of a transaction, in bytes of its read keys, written keys and values. The maximum lifetime of a transaction is
 /// [`MAX_COMMAND_AGE_MS`].
 pub const MAX_TXN_BYTES: usize = MAX_BATCH_BYTES;
-/// The maximum number of keys in an internal transaction, which updates a query index. This is enough to
-/// index the largest user transaction, with four index rows for each key. The two additional keys are for the
+/// The maximum number of keys in an internal transaction, which a node runs for a feature. This is enough to
+/// derive four rows from each key of the largest user transaction. The two additional keys are for the
 /// checkpoint, which is both read and written.
 pub const MAX_INTERNAL_TXN_KEYS: usize = 4 * MAX_TXN_KEYS + 2;
 /// The maximum size of an internal transaction, in bytes of keys and values.
 pub const MAX_INTERNAL_TXN_BYTES: usize = 2 * MAX_TXN_BYTES;
-/// The maximum size of a value that a node writes for its own use. An event of a workflow can have more than 4 MiB.
+/// The maximum size of a value that a node writes for its own use. Features store events of more than 4 MiB.
 pub const MAX_INTERNAL_VALUE_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of keys in a parallel commit, the faster protocol for transactions over several shards.
 /// Transactions with more keys, and transactions that read ranges or add to counters, need one more round

@@ -57,7 +57,7 @@ pub struct PutOptions {
     pub expiry: Expiry,
     /// The lease at whose end the key is deleted.
     pub lease: Option<PutLease>,
-    /// For a value from a backup or from etcd: the original metadata, which reads keep reporting.
+    /// For a value from a backup or an import: the original metadata, which reads keep reporting.
     pub origin: Option<Box<VersionOrigin>>,
 }
 

@@ -22,7 +22,7 @@ impl ClusterVersion {
     /// The oldest version at which nodes of this build run. New clusters begin with it, and older data directories
     /// get it at their first start.
     pub const OLDEST: Self = Self(2);
-    /// Adds the records of access that has ended, and the callers of Nexus endpoints.
+    /// Adds the records of access that has ended.
     pub const REVOCATIONS: Self = Self(3);
     /// The first version in which a leader returns records and votes together with a read index.
     pub const KEY_QUERIES: Self = Self(3);

@@ -4,7 +4,7 @@ use crate::Client;
 use crate::decode::{each, if_set};
 use crate::listing::Listing;
 use kvorum_protocol::{convert, v1, validate};
-use kvorum_types::codec::keyspace::{index_range, saga_range, system_range, user_range};
+use kvorum_types::codec::keyspace::{derived_range, partitioned_range, system_range, user_range};
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, Result, ShardId};
 
 /// A node of the cluster.
@@ -47,8 +47,8 @@ impl ShardInfo {
         let keyspaces = [
             ("system", system_range()),
             ("user-keys", user_range(&KeyRange::all())),
-            ("indexes", index_range()),
-            ("sagas", saga_range()),
+            ("indexes", derived_range()),
+            ("sagas", partitioned_range()),
         ];
         let names: Vec<&str> = keyspaces
             .iter()

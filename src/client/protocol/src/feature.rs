@@ -1,11 +1,14 @@
 //! Which feature of a node handles a request, and what the request costs.
 //!
-//! Indexes, leases and sagas have their own messages in the public protocol. All other features use
-//! [`FeatureRequest`](crate::v1::FeatureRequest), and need no entry here.
+//! Indexes, leases and sagas have their own messages in the public protocol. A node knows them only through this module.
+//! All other features use [`FeatureRequest`](v1::FeatureRequest), and need no entry here.
 
+use bytes::Bytes;
+
+use crate::v1::session_reply::Reply;
 use crate::v1::session_request::Request;
 use crate::v1::{
-    index_catalogue_request, index_version_request, lease_request, saga_catalogue_request,
+    self, index_catalogue_request, index_version_request, lease_request, saga_catalogue_request,
     saga_request,
 };
 use kvorum_types::TxnWrite;
@@ -14,6 +17,22 @@ pub const ACTIVITY: &str = "activity";
 pub const INDEX: &str = "index";
 pub const LEASE: &str = "lease";
 pub const SAGA: &str = "saga";
+
+/// The features that have their own messages. Metrics count the requests for each under its name.
+pub const WITH_MESSAGES: [&str; 3] = [INDEX, SAGA, LEASE];
+
+/// A pattern that matches every request for a feature. Unlike `_`, it doesn't hide a new request of the store.
+#[macro_export]
+macro_rules! feature_request {
+    () => {
+        $crate::v1::session_request::Request::IndexCatalogue(_)
+            | $crate::v1::session_request::Request::IndexVersion(_)
+            | $crate::v1::session_request::Request::SagaCatalogue(_)
+            | $crate::v1::session_request::Request::Saga(_)
+            | $crate::v1::session_request::Request::Lease(_)
+            | $crate::v1::session_request::Request::Feature(_)
+    };
+}
 
 /// What a request for a feature does. The node uses this to decide how much memory to reserve for the reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,10 +113,53 @@ pub fn effect(request: &Request) -> RequestEffect {
     }
 }
 
-/// Whether a commit has operations for features, in addition to its reads and writes.
-pub fn has_operations(commit: &crate::v1::CommitRequest) -> bool {
+/// Visits the keys in a feature's reply that can outlive it, and therefore need their own reservation of memory.
+pub fn visit_kept_keys(reply: &mut Reply, mut visit: impl FnMut(&mut Bytes)) {
+    // A stream keeps the rest of such a page while it waits for its client.
+    if let Reply::IndexVersion(reply) = reply
+        && let Some(v1::index_version_reply::What::DeadLetters(page)) = &mut reply.what
+    {
+        for letter in &mut page.letters {
+            visit(&mut letter.key);
+        }
+    }
+}
+
+/// Whether a commit has [operations](FeatureOperations) or [writes](of_write) for features.
+pub fn is_in_commit(commit: &v1::CommitRequest) -> bool {
+    let is_leased = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
     !commit.saga_starts.is_empty()
         || commit.saga_step.is_some()
         || !commit.workflow_operations.is_empty()
         || !commit.absent_values.is_empty()
+        || commit.writes.iter().any(is_leased)
+}
+
+/// The parts of a transaction that features translate into reads and writes.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct FeatureOperations {
+    pub starts: Vec<v1::SagaStart>,
+    /// The saga step that the transaction completes.
+    pub step: Option<v1::SagaStepDone>,
+    pub workflows: Vec<v1::WorkflowOperation>,
+    pub absent_values: Vec<v1::UniqueValueRef>,
+}
+
+impl FeatureOperations {
+    /// Removes the operations from a commit.
+    pub(crate) fn take(commit: &mut v1::CommitRequest) -> Self {
+        Self {
+            starts: std::mem::take(&mut commit.saga_starts),
+            step: commit.saga_step.take(),
+            workflows: std::mem::take(&mut commit.workflow_operations),
+            absent_values: std::mem::take(&mut commit.absent_values),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.starts.is_empty()
+            && self.step.is_none()
+            && self.workflows.is_empty()
+            && self.absent_values.is_empty()
+    }
 }

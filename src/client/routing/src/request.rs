@@ -529,19 +529,19 @@ fn next_write_limit(limit: Duration, took: Duration) -> Duration {
 fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
     let mut partitions = Vec::new();
     for start in &commit.saga_starts {
-        partitions.push(keyspace::saga_partition(&start.id));
+        partitions.push(keyspace::partition_of_id(&start.id));
     }
     if let Some(step) = &commit.saga_step
         && let Ok((saga_id, _)) = TaskToken::from_text(&step.token)
     {
-        partitions.push(keyspace::saga_partition(&saga_id));
+        partitions.push(keyspace::partition_of_id(&saga_id));
     }
     for operation in &commit.workflow_operations {
-        partitions.push(keyspace::saga_partition(&operation.workflow_id));
+        partitions.push(keyspace::partition_of_id(&operation.workflow_id));
     }
 
     let first = partitions.into_iter().min()?;
-    Some(keyspace::saga_prefix(first, 0).freeze())
+    Some(keyspace::partition_prefix(first, 0).freeze())
 }
 
 fn written_key(write: &v1::Write) -> Option<&Bytes> {

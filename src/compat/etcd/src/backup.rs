@@ -14,6 +14,7 @@ use crate::errors::OrStatus;
 use crate::pb;
 use kvorum_backup_format::archive;
 use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section};
+use kvorum_definitions::lease_keys;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::codec::keyspace;
@@ -145,7 +146,7 @@ fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
             Section::System,
             KeyRange::single(keyspace::ACCESS_RULES.into()),
         ),
-        (Section::System, keyspace::lease_records()),
+        (Section::System, lease_keys::lease_records()),
         (
             Section::Keys,
             keyspace::user_range(&KeyRange::prefix(prefix.clone())),

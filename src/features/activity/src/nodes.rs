@@ -13,12 +13,12 @@ use kvorum_member::{FeatureContext, unknown_request};
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::{convert, v1};
-use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
+use kvorum_replica::peer_call::{PeerCall, PeerCallClass, Protobuf};
 use kvorum_types::{KeyRange, Result};
 
 /// Every node can answer.
 pub const CALL: PeerCall<Protobuf<v1::ActivityRequest>, Protobuf<v1::ActivityReply>> =
-    PeerCall::new(CallKind::Activity);
+    PeerCall::of_feature(84, "Activity", PeerCallClass::Maintenance);
 
 kvorum_replica::peer_calls!(CALL);
 

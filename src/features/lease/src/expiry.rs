@@ -22,6 +22,7 @@ use crate::lessor::{LeaseFeature, LessorTerm};
 use crate::rows::{DeletionReason, LeaseRows, decode};
 use crate::timers::LeaseInstance;
 use kvorum_client::Client;
+use kvorum_definitions::lease_keys;
 use kvorum_member::internal_rows::local_rows;
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::keyspace;
@@ -130,14 +131,14 @@ impl LeaseFeature {
     /// Starts a timer for each stored lease that has none. If there are leases, this first takes over as the lessor.
     async fn start_timers(&self) -> Result<()> {
         let records = self
-            .local_rows(keyspace::lease_records(), usize::MAX)
+            .local_rows(lease_keys::lease_records(), usize::MAX)
             .await?;
         if records.is_empty() {
             return Ok(());
         }
         let term = self.take_over(Instant::now() + STEP_TIMEOUT).await?;
         for (key, value) in records {
-            let id = keyspace::lease_of_record(&key)
+            let id = lease_keys::lease_of_record(&key)
                 .ok_or_else(|| Error::corrupt("a lease has a malformed key"))?;
             term.timers
                 .lock()
@@ -235,7 +236,7 @@ impl LeaseFeature {
 
     /// Deletes outdated attachments, and the keys of leases that have no record.
     async fn sweep_once(&self) -> Result<()> {
-        let mut range = keyspace::attachments();
+        let mut range = lease_keys::attachments();
         if self.local_rows(range.clone(), 1).await?.is_empty() {
             return Ok(());
         }

@@ -22,13 +22,14 @@ use crate::rows::{
     not_lessor,
 };
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
+use kvorum_definitions::lease_keys;
 use kvorum_member::FeatureContext;
 use kvorum_multiraft::LeaderToken;
 use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec;
 use kvorum_types::{
     Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,
     Timestamp, limits,
@@ -59,7 +60,7 @@ pub struct LeaseFeature {
 
 impl LeaseFeature {
     pub(super) fn system(&self) -> Result<Arc<Replica>> {
-        self.node.rows.containing(keyspace::LESSOR_EPOCH)
+        self.node.rows.containing(lease_keys::LESSOR_EPOCH)
     }
 
     /// Returns the current term, if this node has already taken over. Discards a term whose leadership has ended.
@@ -88,7 +89,7 @@ impl LeaseFeature {
         let leadership = self.system()?.leader_token()?;
         let epoch = rand::random::<u128>();
         let put = Operation::Put {
-            key: keyspace::LESSOR_EPOCH.into(),
+            key: lease_keys::LESSOR_EPOCH.into(),
             value: codec::encode(&epoch).into(),
             expiry: Expiry::Never,
         };
@@ -222,7 +223,7 @@ impl LessorCall<'_> {
             grant: request_id.unique,
             is_ending: false,
         };
-        let key = keyspace::lease_record(self.id);
+        let key = lease_keys::lease_record(self.id);
         let value = Some(codec::encode(&record).into());
         let create = Operation::CompareAndSwap {
             key,
@@ -389,7 +390,7 @@ impl LessorCall<'_> {
     async fn list(&self) -> Result<v1::LeaseReply> {
         let at = self.read_as_lessor().await?.at;
         let within = self.rows.deadline.saturating_duration_since(Instant::now());
-        let range = keyspace::lease_records();
+        let range = lease_keys::lease_records();
         let mut leases = Vec::new();
         let mut from = Some(range.start.clone());
         while let Some(rows) = self
@@ -401,7 +402,7 @@ impl LessorCall<'_> {
             let listed = leases.len();
             for (key, row) in rows {
                 let record = decode(&row.value)?;
-                if let Some(id) = keyspace::lease_of_record(&key)
+                if let Some(id) = lease_keys::lease_of_record(&key)
                     && self.owns(&record)
                 {
                     leases.extend(self.describe_running(id, &record));
@@ -426,7 +427,7 @@ impl LessorCall<'_> {
 /// Returns the ranges of the lease's attachments whose keys the request must not delete.
 fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
     validate::bound("revoke_prefix", &request.revoke_prefix)?;
-    let attachment = |key: &[u8]| keyspace::attachment(request.id, key);
+    let attachment = |key: &[u8]| lease_keys::attachment(request.id, key);
     let all = attachments_of(request.id);
 
     // The request may delete the keys that have its prefix, and lie in one of its ranges if it has any.

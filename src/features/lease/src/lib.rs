@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timers::add_attachments;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_definitions::lease_keys;
 use kvorum_gateway::check_attachment;
 use kvorum_member::access::RequestAuthorizer;
 use kvorum_member::{Feature, FeatureContext, unknown_request};
@@ -89,7 +90,7 @@ impl Feature for LeaseFeature {
     }
 
     fn keyspace(&self) -> KeyRange {
-        keyspace::lease_records()
+        lease_keys::lease_records()
     }
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
@@ -185,7 +186,7 @@ impl Feature for LeaseFeature {
             if matches!(request.what, Some(What::GrantTtlMs(_))) {
                 self.node
                     .rows
-                    .check_space(&keyspace::lease_record(request.id))
+                    .check_space(&lease_keys::lease_record(request.id))
                     .await?;
             }
             self.serve(request, id, deadline).await.map(Reply::Lease)
@@ -247,7 +248,7 @@ impl Feature for LeaseFeature {
                 if reply.leases.is_empty() {
                     return Err(missing_lease_error(&client, lease, at).await);
                 }
-                let key = keyspace::lease_record(lease);
+                let key = lease_keys::lease_record(lease);
                 // A read alone would abort the transaction if the record was written after the start timestamp. If the
                 // key also has a condition, the shard checks the condition instead, and the read only locks the key.
                 if at > commit.start_ts() {
@@ -265,18 +266,22 @@ impl Feature for LeaseFeature {
     }
 
     /// Adds the attachments to rows from a backup. If their leases don't exist, the lessor later deletes these keys.
+    ///
+    /// At the end of a whole cluster's restore, makes the lessor start a new term. All leases then get their full time to
+    /// live again. The restore of a prefix doesn't suspend their expiry.
     fn before_restore(
         &self,
         mut commit: TxnCommit,
         _deadline: Instant,
     ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
-            if commit
-                .part
-                .writes
-                .iter()
-                .all(|write| write.lease().is_none())
-            {
+            let writes = &mut commit.part.writes;
+            let ends_restore =
+                |write: &TxnWrite| write.is_delete() && write.key() == keyspace::RESTORE_PROGRESS;
+            if writes.iter().any(ends_restore) {
+                let key = lease_keys::LESSOR_EPOCH.into();
+                writes.push(TxnWrite::Delete { key });
+            } else if writes.iter().all(|write| write.lease().is_none()) {
                 return Ok(commit);
             }
             add_attachments(&mut commit.part);

@@ -10,9 +10,10 @@ use tokio::time::Instant;
 use crate::lessor::LeaseFeature;
 use crate::rows::{decode, not_lessor};
 use kvorum_access::{AccessLevel, Permissions};
+use kvorum_definitions::lease_keys;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec;
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, limits};
 
 fn parse_ids(request: &[u8]) -> Result<Vec<u64>> {
@@ -65,13 +66,13 @@ impl LeaseFeature {
         at: ReadAt,
         deadline: Instant,
     ) -> Result<bool> {
-        let all = KeyRange::prefix(keyspace::attachment(id, b""));
+        let all = KeyRange::prefix(lease_keys::attachment(id, b""));
         let mut from = Bytes::new();
         while let Some(range) = KeyRange::new(from.clone(), None)
             .overlapping(ranges)
             .first()
         {
-            let start = keyspace::attachment(id, &from.max(range.start.clone()));
+            let start = lease_keys::attachment(id, &from.max(range.start.clone()));
             let rest = KeyRange::new(start, all.end.clone());
             let rows = &self.node.rows;
             let page = rows.page(rest, Direction::Forward, at, 1, deadline).await?;
@@ -79,7 +80,7 @@ impl LeaseFeature {
             // After many deleted rows, a page can be empty although the range continues.
             let found = page.rows.first().map(|(row, _)| row);
             let row = found.or(page.next.as_ref()).filter(|row| all.contains(row));
-            let Some((_, key)) = row.and_then(keyspace::parse_attachment) else {
+            let Some((_, key)) = row.and_then(lease_keys::parse_attachment) else {
                 break;
             };
             if found.is_some() && range.contains(&key) {
@@ -93,8 +94,8 @@ impl LeaseFeature {
     pub(super) async fn remaining_times(&self, request: &[u8], deadline: Instant) -> Result<Bytes> {
         let ids = parse_ids(request)?;
         let term = self.take_over(deadline).await?;
-        let mut keys: Vec<Bytes> = ids.iter().copied().map(keyspace::lease_record).collect();
-        keys.push(Bytes::from_static(keyspace::LESSOR_EPOCH));
+        let mut keys: Vec<Bytes> = ids.iter().copied().map(lease_keys::lease_record).collect();
+        keys.push(Bytes::from_static(lease_keys::LESSOR_EPOCH));
         let (_, mut rows) = self.node.rows.read(&keys, ReadAt::Latest, deadline).await?;
 
         // The timers are outdated if another node has become the lessor.

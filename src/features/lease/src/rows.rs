@@ -23,6 +23,7 @@ use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use crate::timers::LeaseRecord;
 use kvorum_client::Client;
+use kvorum_definitions::lease_keys;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_memory::{CallMemory, FairPermit, FairSemaphore};
 use kvorum_types::codec::{self, keyspace};
@@ -135,8 +136,8 @@ pub struct LeaseRows<'a> {
 impl LeaseRows<'_> {
     pub async fn read(&self, id: u64, at: ReadAt) -> Result<LeaseSnapshot> {
         let keys = [
-            keyspace::lease_record(id),
-            Bytes::from_static(keyspace::LESSOR_EPOCH),
+            lease_keys::lease_record(id),
+            Bytes::from_static(lease_keys::LESSOR_EPOCH),
         ];
         let (at, mut rows) = self.rows.read(&keys, at, self.deadline).await?;
         let epoch_row = rows.pop().flatten();
@@ -221,7 +222,7 @@ impl LeaseRows<'_> {
         }
 
         let next = match attachments.get(checked_count) {
-            Some(unchecked) => Some(keyspace::attachment(unchecked.lease, &unchecked.key)),
+            Some(unchecked) => Some(lease_keys::attachment(unchecked.lease, &unchecked.key)),
             None => next,
         };
         attachments.truncate(checked_count);
@@ -255,7 +256,7 @@ impl LeaseRows<'_> {
                 )
                 .await?;
             for (row, _) in &page.rows {
-                let (lease, key) = keyspace::parse_attachment(row).ok_or_else(|| {
+                let (lease, key) = lease_keys::parse_attachment(row).ok_or_else(|| {
                     Error::corrupt("an attachment of a lease has a malformed key")
                 })?;
                 size_bytes += row.len();
@@ -370,7 +371,7 @@ impl LeaseRows<'_> {
         permit: &mut Option<FairPermit>,
     ) -> Result<Option<TxnPart>> {
         let mut part = TxnPart {
-            reads: vec![keyspace::lease_record(id)],
+            reads: vec![lease_keys::lease_record(id)],
             includes_offline: true,
             ..TxnPart::default()
         };
@@ -395,7 +396,8 @@ impl LeaseRows<'_> {
                 if lease.epoch != Some(epoch) {
                     return Err(not_lessor());
                 }
-                part.reads.push(Bytes::from_static(keyspace::LESSOR_EPOCH));
+                part.reads
+                    .push(Bytes::from_static(lease_keys::LESSOR_EPOCH));
             }
             _ => return Ok(None),
         }
@@ -443,7 +445,7 @@ impl LeaseRows<'_> {
         } in attachments
         {
             part.writes.push(TxnWrite::Delete {
-                key: keyspace::attachment(id, &key),
+                key: lease_keys::attachment(id, &key),
             });
             if is_current {
                 part.reads.push(keyspace::user_key(&key));
@@ -466,7 +468,7 @@ impl LeaseRows<'_> {
             .filter(|attachment| !attachment.is_current);
         // If a key is attached again in the meantime, its row changes, and the transaction is aborted.
         let rows: Vec<Bytes> = outdated
-            .map(|old| keyspace::attachment(old.lease, &old.key))
+            .map(|old| lease_keys::attachment(old.lease, &old.key))
             .collect();
         if rows.is_empty() {
             return Ok(());
@@ -484,12 +486,12 @@ impl LeaseRows<'_> {
 }
 
 pub fn attachments_of(id: u64) -> KeyRange {
-    KeyRange::prefix(keyspace::attachment(id, b""))
+    KeyRange::prefix(lease_keys::attachment(id, b""))
 }
 
 /// Returns what a step of a deletion writes to the lease's record. An orphaned lease has no record that could be marked.
 fn record_write(id: u64, record: Option<LeaseRecord>, step: &DeletionStep) -> TxnWrite {
-    let key = keyspace::lease_record(id);
+    let key = lease_keys::lease_record(id);
     match (step, record) {
         (DeletionStep::Intermediate { .. }, Some(mut record)) => {
             record.is_ending = true;
@@ -515,7 +517,7 @@ mod tests {
     /// Deletes a lease with `count` keys. Returns the number of rows, deleted or not, in the ranges that its transactions
     /// read. `restored` is attached after the first transaction.
     fn rows_read(count: usize, mut restored: Option<&str>) -> usize {
-        let attachment = |key: &str| keyspace::attachment(LEASE, key.as_bytes());
+        let attachment = |key: &str| lease_keys::attachment(LEASE, key.as_bytes());
         let mut is_live: BTreeMap<Bytes, bool> = (0..count)
             .map(|number| (attachment(&format!("{number:05}")), true))
             .collect();

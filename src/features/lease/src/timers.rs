@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
+use kvorum_definitions::lease_keys;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{TxnPart, TxnWrite};
 
@@ -37,7 +38,7 @@ pub type LeaseInstance = (u64, u128);
 /// Adds an attachment row for each write with a lease. With these rows, the keys of a lease can be found.
 pub fn add_attachments(part: &mut TxnPart) {
     let attachment = |write: &TxnWrite| {
-        let key = keyspace::attachment(write.lease()?, &keyspace::strip_user(write.key())?);
+        let key = lease_keys::attachment(write.lease()?, &keyspace::strip_user(write.key())?);
         Some(TxnWrite::put(key, bytes::Bytes::new()))
     };
     let attachments: Vec<_> = part.writes.iter().filter_map(attachment).collect();

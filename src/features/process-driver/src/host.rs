@@ -24,7 +24,7 @@ use kvorum_member::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_memory::{CallMemory, FairSemaphore};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
-use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::codec::keyspace::partitioned_range;
 use kvorum_types::{
     Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite,
 };
@@ -72,13 +72,16 @@ fn engine_key(replica: &Replica) -> (ShardId, KeyRange) {
     )
 }
 
+/// A setting for tests: when all processes are waiting for timers, their clock jumps to the time of the next timer.
+#[derive(Clone, Copy, Default)]
+pub struct SkipWaits(pub bool);
+
 impl<E: ProcessEngine> EngineHost<E> {
     pub fn new(node: Arc<FeatureContext>, create: Box<EngineFactory<E>>) -> Self {
         let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
         let timestamps = node.member.timestamps.clone();
-        let clock = EngineClock::new(node.config.skips_saga_waits, move |ts| {
-            timestamps.reached(ts).unix_ms()
-        });
+        let SkipWaits(skips_waits) = node.config.settings();
+        let clock = EngineClock::new(skips_waits, move |ts| timestamps.reached(ts).unix_ms());
         Self {
             node,
             clock,
@@ -171,7 +174,7 @@ impl<E: ProcessEngine> EngineHost<E> {
     /// Starts the engines of the shards that this node leads, and stops all others.
     fn follow_leadership(&self) {
         let mut led_replicas = Vec::new();
-        for replica in self.node.rows.replicas().overlapping(&saga_range()) {
+        for replica in self.node.rows.replicas().overlapping(&partitioned_range()) {
             // This starts the engine unless it is running. It fails if this node is not the leader.
             let started = self.engine_on(&replica);
             if started.is_ok() {
@@ -201,7 +204,7 @@ impl<E: ProcessEngine> EngineHost<E> {
     /// Prepares for a transaction with rows from a backup. `writes` must be sorted.
     pub fn before_restore(&self, writes: &[TxnWrite]) -> Result<()> {
         if let Some(key) = writes.first().map(TxnWrite::key)
-            && saga_range().contains(key)
+            && partitioned_range().contains(key)
         {
             // A restore can write the rows of a process in several transactions, and an engine must not see only some of
             // them. So stop the shard's engine. The one that is started in its place waits until the restore has finished.

@@ -51,7 +51,7 @@ pub use cache_budget::CacheBudget;
 pub use clock::EngineClock;
 pub use driver::{CachedProcess, Driver, LoadedRecord, LockedProcess};
 pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
-pub use host::EngineHost;
+pub use host::{EngineHost, SkipWaits};
 pub use kvorum_platform::task::spawn;
 pub use queues::{QueueEvent, QueueRate, QueueStats, TaskOffer, TaskStats, TokenBuckets};
 pub use store::{CONCURRENT_DELETIONS, EngineShard, ShardStore, StoredRows};

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 use crate::task_index::row_key;
-use kvorum_types::codec::keyspace::saga_prefix;
+use kvorum_types::codec::keyspace::partition_prefix;
 use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 const DELETIONS_PER_TXN: usize = 1_000;
@@ -133,7 +133,7 @@ impl EngineShard {
     /// Returns the partitions of processes that this shard holds.
     pub fn partitions(&self) -> Range<u16> {
         let mut own =
-            (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
+            (0..=u8::MAX).filter(|partition| self.keys.contains(&partition_prefix(*partition, 0)));
         let Some(first) = own.next() else {
             return 0..0;
         };

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 
-use kvorum_types::codec::keyspace::SAGA;
+use kvorum_types::codec::keyspace::PARTITIONED;
 use kvorum_types::{KeyRange, TxnWrite};
 
 /// The stored time of a timeout is rounded down to a multiple of this. Each step of a process sets a new timeout, and
@@ -211,7 +211,7 @@ fn name(process: &[u8]) -> &[u8] {
 /// Returns the key of a row. `list` is the part between the partition and the position: the kind of the row, and for a
 /// task also `LENGTH QUEUE`.
 pub fn row_key(partition: u8, list: &[u8], position: &[u8]) -> Bytes {
-    [&[SAGA, partition], list, position].concat().into()
+    [&[PARTITIONED, partition], list, position].concat().into()
 }
 
 /// The kinds of the rows that store one type of process.
@@ -235,7 +235,7 @@ impl ProcessRows {
     }
 
     pub fn is_head(self, key: &[u8]) -> bool {
-        matches!(key, [SAGA, _, kind, ..] if [self.open, self.closed].contains(kind))
+        matches!(key, [PARTITIONED, _, kind, ..] if [self.open, self.closed].contains(kind))
     }
 
     pub(crate) fn timer_key(self, process: &[u8], at_ms: u64) -> Bytes {

@@ -1,6 +1,6 @@
 //! Hides the boundaries of shards from users who may not read them.
 //!
-//! A boundary is a key or its beginning. Inside an index, it also contains indexed values. The keys that a user may not
+//! A boundary is a key or its beginning. Inside a derived dataset, it also contains values. The keys that a user may not
 //! read form *gaps*. Moving a boundary within its gap changes the shard of no key that the user may read:
 //!
 //! ```text
@@ -23,7 +23,7 @@ pub struct HiddenKeys {
 }
 
 impl HiddenKeys {
-    /// Returns `None` if the user may read all keys, and therefore all indexed values.
+    /// Returns `None` if the user may read all keys, and therefore all derived rows.
     pub fn of(permissions: &Permissions) -> Option<Self> {
         let all = KeyRange::all();
         if permissions.allows_range(AccessLevel::Read, &all) {
@@ -37,9 +37,9 @@ impl HiddenKeys {
 
     /// Returns the gap that contains a boundary, or `None` if the user may see the boundary.
     fn gap_of(&self, boundary: &Bytes) -> Option<KeyRange> {
-        // Clients send their requests for an index to the shard of its checkpoint, which precedes all such boundaries.
-        if keyspace::is_inside_index(boundary) {
-            let header = boundary.slice(..keyspace::INDEX_HEADER_BYTES);
+        // Clients send their requests for a dataset to the shard of its checkpoint, which precedes all such boundaries.
+        if keyspace::is_inside_dataset(boundary) {
+            let header = boundary.slice(..keyspace::DERIVED_HEADER_BYTES);
             return Some(KeyRange::prefix(header));
         }
         if boundary[..] == [keyspace::USER] {
@@ -148,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_shard_of_an_index_keeps_its_checkpoint() {
+    fn the_first_shard_of_a_dataset_keeps_its_checkpoint() {
         let hidden = HiddenKeys::of(&reader_of(&[])).expect("restricted");
-        let entries = keyspace::index_prefix(7, 1, keyspace::INDEX_ENTRY);
+        let entries = Bytes::from_static(b"\x02dataset-id-1\x01");
         let end = Bytes::from([&entries[..], b"ada"].concat());
-        let shard = KeyRange::new(keyspace::index_range().start, Some(end));
+        let shard = KeyRange::new(keyspace::derived_range().start, Some(end));
         let shown = hidden.narrow(&shard).expect("not empty");
-        assert_eq!(shown.end, Some(entries.freeze()));
-        assert!(shown.contains(&keyspace::index_prefix(7, 1, keyspace::INDEX_CHECKPOINT)));
+        assert_eq!(shown.end, Some(entries));
+        assert!(shown.contains(b"\x02dataset-id-1\x00"));
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {

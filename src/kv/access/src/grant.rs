@@ -18,7 +18,7 @@ kvorum_types::named_enum! {
     pub enum AccessLevel {
         /// Reading, querying and inspecting.
         Read = "read",
-        /// Normal use that changes something, such as writing keys or starting sagas.
+        /// Normal use that changes something, such as writing keys.
         Write = "write",
         /// Creating, redefining and dropping.
         Admin = "admin",
@@ -248,8 +248,8 @@ mod tests {
             Grant::new(AccessLevel::Read, scope, target.into()).is_ok()
         };
         assert!(is_valid(GrantScope::Keys, "") && is_valid(GrantScope::Keys, "a b*c"));
-        assert!(is_valid(GrantScope::Saga, "*") && is_valid(GrantScope::Saga, "Trip.v2*"));
-        assert!(!is_valid(GrantScope::Saga, "") && !is_valid(GrantScope::Index, "a*b"));
+        assert!(is_valid(GrantScope::Consumer, "*") && is_valid(GrantScope::Consumer, "Trip.v2*"));
+        assert!(!is_valid(GrantScope::Consumer, "") && !is_valid(GrantScope::Index, "a*b"));
         assert!(is_valid(GrantScope::Cluster, "") && !is_valid(GrantScope::Cluster, "*"));
     }
 }

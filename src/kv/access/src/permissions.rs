@@ -159,7 +159,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::AccessLevel::{Admin, Read, Write};
-    use super::GrantScope::{Backup, Cluster, Index, Keys, Saga};
+    use super::GrantScope::{Backup, Cluster, Consumer, Index, Keys};
     use super::*;
 
     fn permissions(grants: &[(AccessLevel, GrantScope, &'static str)]) -> Permissions {
@@ -190,9 +190,9 @@ mod tests {
 
     #[test]
     fn names_match_exactly_unless_they_end_with_a_star() {
-        let user = permissions(&[(Write, Saga, "trip"), (Read, Index, "orders_*")]);
-        assert!(user.allows(Read, Saga, "trip") && user.allows(Write, Saga, "trip"));
-        assert!(!user.allows(Admin, Saga, "trip") && !user.allows(Read, Saga, "trips"));
+        let user = permissions(&[(Write, Consumer, "trip"), (Read, Index, "orders_*")]);
+        assert!(user.allows(Read, Consumer, "trip") && user.allows(Write, Consumer, "trip"));
+        assert!(!user.allows(Admin, Consumer, "trip") && !user.allows(Read, Consumer, "trips"));
         assert!(user.allows(Read, Index, "orders_by_day") && !user.allows(Read, Index, "trip"));
         assert!(user.allows_any(Read, Index) && !user.allows_all(Read, Index));
     }
@@ -204,7 +204,7 @@ mod tests {
         let backup = permissions(&[(Admin, Backup, "")]);
         assert!(backup.allows_range(Read, &KeyRange::all()) && !backup.allows_key(Write, b"a"));
         let admin = Permissions::unrestricted();
-        assert!(admin.allows_range(Write, &KeyRange::all()) && admin.allows_all(Admin, Saga));
+        assert!(admin.allows_range(Write, &KeyRange::all()) && admin.allows_all(Admin, Consumer));
     }
 
     proptest! {

@@ -445,7 +445,7 @@ pub fn check_user_name(name: &str) -> Result<()> {
 }
 
 fn check_name(kind: &str, name: &str) -> Result<()> {
-    // Names from etcd, and the common names of certificates, often contain these characters.
+    // Imported names, and the common names of certificates, often contain these characters.
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte);
     if (1..=limits::MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());

@@ -251,19 +251,15 @@ pub enum SpaceNeed {
 
 /// Returns the need of a write, or `None` if a full disk must accept it anyway.
 ///
-/// Only the keys of users, sagas and workflows have a need. Administration must remain possible, and indexes must follow
-/// the deletions that free space. Deleting a workflow also puts a row into the index of its list, so all writes to that
-/// index count as deletions.
+/// Only [data](keyspace::is_data) has a need. Administration must remain possible, and derived rows must follow the
+/// deletions that free space.
 fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
-    let need = if deletes {
-        SpaceNeed::Temporary
+    if !keyspace::is_data(key) {
+        None
+    } else if deletes || keyspace::is_cleanup(key) {
+        Some((key, SpaceNeed::Temporary))
     } else {
-        SpaceNeed::Lasting
-    };
-    match key[..] {
-        [keyspace::SAGA, _, keyspace::WORKFLOW_LIST_INDEX, ..] => Some((key, SpaceNeed::Temporary)),
-        [keyspace::USER | keyspace::SAGA, ..] => Some((key, need)),
-        _ => None,
+        Some((key, SpaceNeed::Lasting))
     }
 }
 

@@ -151,7 +151,7 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             Ok(executed) => executed,
             Err(refusal) => return Ok(Outcome::Refused(refusal)),
         };
-    // A write constraint, such as a unique index, must check the new value first, which needs a transaction.
+    // A write constraint must check the new value first, which needs a transaction.
     if executor.writes_value(|key| context.state.constraints.covers(key)) {
         return Ok(Outcome::Refused(Refusal::Constrained {
             at: context.timestamp,

@@ -41,7 +41,7 @@ const MAX_ROW_OVERHEAD_BYTES: usize = shard_history::PREFIX_BYTES + ChangelogVal
 /// The maximum size of the changes of one transaction in a page, without their previous values.
 const MAX_PART_BYTES: usize = limits::MAX_CHANGES_PAGE_BYTES - limits::MAX_BEFORE_IMAGE_BYTES;
 
-/// Adds a changelog row for every version in the overlay's batch, except for index and saga rows.
+/// Adds a changelog row for every version in the overlay's batch, if its keyspace has a changelog.
 ///
 /// # Errors
 ///
@@ -84,9 +84,10 @@ fn logged_version(entry: &BatchEntry) -> Option<(&Bytes, &Bytes)> {
     let BatchEntry::Put(Family::Current, key, raw) = entry else {
         return None;
     };
-    match key.first() {
-        Some(&keyspace::INDEX | &keyspace::SAGA) => None,
-        _ => Some((key, raw)),
+    if keyspace::has_changelog(key) {
+        Some((key, raw))
+    } else {
+        None
     }
 }
 

@@ -1,6 +1,6 @@
 //! Write constraints, which ensure that a feature checks every new value in a range of keys.
 //!
-//! A *rule* is a row of the feature that says what to check, such as the state of a unique index. A constraint contains
+//! A *rule* is a row of the feature that says what to check, for example that a field is unique. A constraint contains
 //! only the key of this row, which also identifies the constraint.
 //!
 //! The coordinator of a transaction learns the constraints from a shard. The feature then reads its rule at the start

@@ -15,7 +15,7 @@ use kvorum_types::codec::{self, keyspace};
 pub struct EntrySummary {
     /// The keys whose rows in the family `current` the entry writes or removes.
     pub written_keys: Vec<Bytes>,
-    /// Whether the entry stores or stages a value of a user or a saga. Deletions and administration don't.
+    /// Whether the entry stores or stages [data](keyspace::is_data). Deletions and administration don't.
     pub stores_data: bool,
     /// Whether the entry splits the shard, or absorbs another one.
     pub changes_range: bool,
@@ -85,7 +85,7 @@ fn stores_data(row: &BatchEntry) -> Result<bool> {
     let BatchEntry::Put(family, key, value) = row else {
         return Ok(false);
     };
-    let is_data_key = matches!(key[..], [keyspace::USER | keyspace::SAGA, ..]);
+    let is_data_key = keyspace::is_data(key);
     match family {
         Family::Current if is_data_key => Ok(!mvcc::is_tombstone(value)?),
         Family::Lock if is_data_key => Ok(lock_row::staged_value(value).is_some()),

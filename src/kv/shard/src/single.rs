@@ -52,8 +52,8 @@ pub(super) fn put(
     expiry: Expiry,
 ) -> Result<Outcome> {
     let current = context.current(key)?;
-    // A put normally writes a version, and records nothing. The exception is a key under a write constraint, such as a
-    // unique index: `write` refuses the put, and records this. So look for a record only if the key has had a constraint.
+    // A put normally writes a version, and records nothing. The exception is a key under a write constraint:
+    // `write` refuses the put, and records this. So look for a record only if the key has had a constraint.
     if context.state.constraints.has_covered(key)
         && let Some(first) = outcome::recorded(context, key)?
     {
@@ -171,7 +171,7 @@ pub(super) fn write(
     lifetime: Lifetime,
 ) -> Result<Outcome> {
     let version = match value {
-        // A unique index must check the value first, so this refusal tells the node to execute the command as a
+        // A write constraint must check the value first, so this refusal tells the node to execute the command as a
         // transaction. `succeeded` means that the command's condition, if it has one, was met.
         Some(_) if context.state.constraints.covers(key) => {
             let constrained = Refusal::Constrained {

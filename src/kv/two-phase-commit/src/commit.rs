@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use kvorum_types::codec::keyspace::{self, INDEX_HEADER_BYTES};
+use kvorum_types::codec::keyspace::{self, DERIVED_HEADER_BYTES};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, TxnId, TxnPart, TxnWrite, limits};
 
 /// The maximum length of a user key together with its keyspace byte.
@@ -23,11 +23,11 @@ const USER_LIMITS: TxnLimits = TxnLimits {
     bytes: limits::MAX_TXN_BYTES,
 };
 
-/// Internal transactions can have longer keys than user transactions: an index stores a dead letter under a
-/// key that consists of the index prefix and a user key.
+/// Internal transactions can have longer keys than user transactions: the key of a derived row can consist
+/// of its header and a whole user key.
 const INTERNAL_LIMITS: TxnLimits = TxnLimits {
     keys: limits::MAX_INTERNAL_TXN_KEYS,
-    key_bytes: INDEX_HEADER_BYTES + limits::MAX_KEY_BYTES,
+    key_bytes: DERIVED_HEADER_BYTES + limits::MAX_KEY_BYTES,
     value_bytes: limits::MAX_INTERNAL_VALUE_BYTES,
     bytes: limits::MAX_INTERNAL_TXN_BYTES,
 };

@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
 use crate::identity;
+use kvorum_definitions::records::backed_up_records;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::member::Member;
 use kvorum_multiraft::{DiscardedEntries, DiscardedWrite};
@@ -129,9 +130,8 @@ fn save(directory: &Path, entries: &DiscardedEntries) -> io::Result<()> {
 
 /// Whether backups contain an internal key. All other rows are derived, or describe the cluster itself.
 fn is_data(key: &[u8]) -> bool {
-    let records = keyspace::backed_up_records();
-    matches!(key, [keyspace::USER | keyspace::SAGA, ..])
-        || records.iter().any(|range| range.contains(key))
+    let records = backed_up_records();
+    keyspace::is_data(key) || records.iter().any(|range| range.contains(key))
 }
 
 fn to_json(write: &DiscardedWrite) -> Value {

@@ -4,7 +4,7 @@
 //! check the encoding -> find the method -> admit -> receive the request -> run the handler -> send the replies
 //! ```
 //!
-//! A *dialect* has the errors and settings that differ between kvorum's, etcd's and Temporal's API.
+//! A *dialect* has the errors and settings that differ between kvorum's own API and the APIs of other systems.
 //!
 //! Handlers take and return encoded messages. So this code is compiled only once, and not for each method.
 

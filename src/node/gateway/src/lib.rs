@@ -5,8 +5,8 @@
 //! GrpcApi      find the method -> admit -> reserve -> receive -> decompress -> handler -> compress
 //! ```
 //!
-//! kvorum's, etcd's and Temporal's API are each a list of [`GrpcMethod`]s and a [`GrpcDialect`]. [`GrpcService`] builds
-//! the methods of kvorum's own services.
+//! Each API, whether kvorum's own or that of another system, is a list of [`GrpcMethod`]s and a [`GrpcDialect`].
+//! [`GrpcService`] builds the methods of kvorum's own services.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -4,7 +4,7 @@
 //! stream's largest message until the stream ends.
 //!
 //! A *frame* here is one message with its header of five bytes. `MessageReader` reads frames, and fails if one arrives
-//! too slowly. `GrpcDialect` has the errors and settings that differ between kvorum's, etcd's and Temporal's API.
+//! too slowly. `GrpcDialect` has the errors and settings that differ between APIs.
 
 use std::sync::Arc;
 use std::time::Duration;

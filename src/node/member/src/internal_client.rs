@@ -1,4 +1,4 @@
-//! The client that a node uses for its own requests, such as those of sagas and indexes.
+//! The client that a node uses for its own requests, and for those of its features.
 
 use std::sync::Arc;
 

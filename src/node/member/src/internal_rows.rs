@@ -1,7 +1,7 @@
 //! Access to the internal rows of features. These rows are read from the replicas of this node, and
 //! written by transactions.
 //!
-//! A *feature* is a part of a node that is built on transactions, such as indexes or sagas. All keys here include their
+//! A *feature* is a part of a node that is built on transactions. All keys here include their
 //! keyspace byte. Reads are never forwarded: they fail with `Moved` if this node has no replica of the shard.
 //!
 //! A feature can't read its own rows while a restore has taken them offline. It can read offline user keys, because it
@@ -314,7 +314,7 @@ impl InternalRows {
         txn_driver::set_constraint(&self.router, constraint).await;
     }
 
-    /// Checks that the shard of a key has disk space for new data. Commits check this only for user keys and sagas.
+    /// Checks that the shard of a key has disk space for new data. Commits check this only in the keyspaces for data.
     pub async fn check_space(&self, key: &Bytes) -> Result<()> {
         self.router
             .check_space(|| vec![(key, SpaceNeed::Lasting)])
@@ -407,7 +407,7 @@ pub(crate) fn not_here(shard: &str) -> Error {
     )
 }
 
-/// Counts a read in the metrics. Tests use this metric to check that idle sagas and indexes cause no reads.
+/// Counts a read in the metrics. Tests use this metric to check that idle features cause no reads.
 fn count_read() {
     static READS: LazyLock<metrics::Counter> =
         LazyLock::new(|| metrics::counter!("kvorum_internal_reads_total"));

@@ -1,6 +1,6 @@
 //! The calls between the nodes of a cluster.
 //!
-//! A [`PeerCall`] ties an entry of [`CallKind`] to the types of its request and its reply. The sender and the handler
+//! A [`PeerCall`] ties the number of a call to the types of its request and its reply. The sender and the handler
 //! use the same constant, so the compiler checks that they agree.
 
 use std::collections::BTreeMap;
@@ -13,10 +13,11 @@ use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use kvorum_multiraft::{CallId, MultiRaft, PeerCallClass};
+pub use kvorum_multiraft::PeerCallClass;
+use kvorum_multiraft::{CallId, MultiRaft};
 use kvorum_types::{Error, NodeId, Result, codec};
 
-/// All calls. Never reuse a number.
+/// The calls of the store. Never reuse a number. The numbers 23 to 26, 30, 45, 84 and 100 to 999 belong to features.
 #[derive(Clone, Copy, Debug)]
 pub enum CallKind {
     AllocateTimestamps = 1,
@@ -41,14 +42,8 @@ pub enum CallKind {
     StoreVersion = 20,
     GetRules = 21,
     ChangeRules = 22,
-    EtcdRecord = 23,
-    IndexRead = 24,
-    IndexPage = 25,
-    IndexExtract = 26,
     TxnList = 28,
-    Sample = 30,
     LastReport = 31,
-    EtcdList = 45,
     PrepareFreeze = 47,
     DiskState = 50,
     DiscardVersions = 51,
@@ -59,11 +54,10 @@ pub enum CallKind {
     Redundancy = 81,
     Disputed = 82,
     Crossing = 83,
-    Activity = 84,
 }
 
 impl CallKind {
-    fn class(self) -> PeerCallClass {
+    const fn class(self) -> PeerCallClass {
         match self {
             Self::AllocateTimestamps => PeerCallClass::Timestamps,
             Self::ReadIndexClient | Self::ClosedTimestamps => PeerCallClass::Reads,
@@ -92,15 +86,10 @@ impl CallKind {
             | Self::Absorb
             | Self::FindMerge
             | Self::Checksum
-            | Self::Sample
-            | Self::Activity
             | Self::Diverged
             | Self::Disputed
             | Self::DiscardVersions => PeerCallClass::Maintenance,
             Self::GetRules | Self::ChangeRules => PeerCallClass::Access,
-            Self::EtcdRecord | Self::EtcdList => PeerCallClass::Etcd,
-            Self::IndexRead | Self::IndexPage => PeerCallClass::IndexQueries,
-            Self::IndexExtract => PeerCallClass::IndexUpdates,
         }
     }
 }
@@ -111,16 +100,47 @@ pub trait PeerMessage: Serialize + DeserializeOwned + Send + Sync + 'static {}
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> PeerMessage for T {}
 
 /// A call with the request `Q` and the reply `R`.
-pub struct PeerCall<Q, R>(CallKind, PhantomData<fn(Q) -> R>);
+pub struct PeerCall<Q, R> {
+    id: CallId,
+    name: CallName,
+    types: PhantomData<fn(Q) -> R>,
+}
+
+enum CallName {
+    Store(CallKind),
+    Feature(&'static str),
+}
 
 impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
-    pub const fn new(id: CallKind) -> Self {
-        Self(id, PhantomData)
+    /// Declares a call of the store.
+    pub const fn new(kind: CallKind) -> Self {
+        Self {
+            id: CallId {
+                class: kind.class(),
+                number: kind as u32,
+            },
+            name: CallName::Store(kind),
+            types: PhantomData,
+        }
+    }
+
+    /// Declares a call of a feature. A node doesn't start if two of its calls have the same number.
+    pub const fn of_feature(number: u32, name: &'static str, class: PeerCallClass) -> Self {
+        Self {
+            id: CallId { class, number },
+            name: CallName::Feature(name),
+            types: PhantomData,
+        }
     }
 
     /// Returns the name of the call's golden file, and its types, for [`peer_calls!`](crate::peer_calls).
     pub fn format(&self) -> (String, PhantomData<(Q, R)>) {
-        (format!("{}-{:?}", self.0 as u32, self.0), PhantomData)
+        let number = self.id.number;
+        let file = match self.name {
+            CallName::Store(kind) => format!("{number}-{kind:?}"),
+            CallName::Feature(name) => format!("{number}-{name}"),
+        };
+        (file, PhantomData)
     }
 
     /// Calls a node, which may be this one. Returns the errors of [`MultiRaft::call`].
@@ -131,11 +151,7 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         request: &Q,
         timeout: Duration,
     ) -> impl Future<Output = Result<R>> + Send + use<'a, Q, R> {
-        let call = CallId {
-            class: self.0.class(),
-            number: self.0 as u32,
-        };
-        let reply = multiraft.call(to, call, codec::encode_message(request).into(), timeout);
+        let reply = multiraft.call(to, self.id, codec::encode_message(request).into(), timeout);
         async move { codec::decode_message(&reply.await?, "the reply of another node") }
     }
 }
@@ -183,8 +199,12 @@ impl CallHandlers {
                 Ok(codec::encode_message(&reply).into())
             })
         });
-        let replaced = self.0.insert(call.0 as u32, encoded);
-        assert!(replaced.is_none(), "the call {:?} has two handlers", call.0);
+        let replaced = self.0.insert(call.id.number, encoded);
+        assert!(
+            replaced.is_none(),
+            "the call {} has two handlers",
+            call.id.number
+        );
     }
 
     /// Makes `multiraft` answer calls with these handlers.
@@ -222,7 +242,7 @@ mod tests {
     use crate::single_replica::SingleReplica;
     use kvorum_types::ErrorKind;
 
-    const REPEAT: PeerCall<Protobuf<String>, String> = PeerCall::new(CallKind::Sample);
+    const REPEAT: PeerCall<Protobuf<String>, String> = PeerCall::new(CallKind::Checksum);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_call_reaches_its_handler_until_the_state_is_dropped() {

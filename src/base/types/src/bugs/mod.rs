@@ -15,10 +15,24 @@ macro_rules! bug_groups {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Bug {
             $($($(#[$doc])+ $bug,)+)+
+            /// A bug that a feature declares, with its name.
+            OfFeature(&'static str),
         }
 
         impl Bug {
             $($(#[$group_doc])+ pub const $group: [Bug; [$(Bug::$bug),+].len()] = [$(Bug::$bug),+];)+
+
+            /// The bugs of the store, in all groups.
+            pub const OF_STORE: &[Bug] = &[$($(Bug::$bug,)+)+];
+
+            /// Returns the name by which tests select the bug.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $($(Bug::$bug => stringify!($bug),)+)+
+                    Bug::OfFeature(name) => name,
+                }
+            }
         }
     };
 }
@@ -106,18 +120,6 @@ bug_groups! {
         LockingReadTrusted,
         /// A commit doesn't check the bounds of its additions.
         CounterBoundIgnored,
-        /// An index reports a watermark that it has not reached yet.
-        IndexWatermarkAhead,
-        /// An index is updated without checking whether another projector has changed the checkpoint.
-        IndexIgnoresCheckpoint,
-        /// A transaction takes a value of a unique index without checking whether a concurrent one has taken it.
-        UniqueOwnerNotValidated,
-        /// If the outcome of an attempt at a saga step is unknown, the attempt is treated as if it had no effect.
-        SagaIgnoresUnknownAttempts,
-        /// The result of an old attempt at a saga step is accepted as the result of the newest one.
-        SagaStaleFence,
-        /// The transaction of a saga step commits even if its worker no longer holds the step's lease.
-        SagaTxnWithoutLease,
         /// A learner becomes a voter before it has received the data of its shard.
         LearnerPromotedEarly,
         /// A node reports that it is ready, whatever problems it has.
@@ -166,20 +168,13 @@ bug_groups! {
 }
 
 impl Bug {
-    /// Returns the bug with this name, which is the name of the enum variant.
+    /// Returns the bug of the store that has this name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Bug> {
-        let groups = [
-            &Self::IN_STATE_MACHINES[..],
-            &Self::IN_DRIVERS,
-            &Self::IN_MODEL,
-            &Self::IN_SCHEDULING,
-            &Self::IN_SNAPSHOTS,
-        ];
-        groups
-            .concat()
-            .into_iter()
-            .find(|bug| format!("{bug:?}") == name)
+        Self::OF_STORE
+            .iter()
+            .copied()
+            .find(|bug| bug.name() == name)
     }
 }
 

@@ -19,7 +19,7 @@ async fn cluster(replies: impl IntoIterator<Item = Reply>) -> (FakeCluster, Clie
     {
         let mut state = cluster.state.lock();
         let mut sagas = shard(7, None, None, 1);
-        sagas.descriptor.range = keyspace::saga_range();
+        sagas.descriptor.range = keyspace::partitioned_range();
         state.shards.push(sagas);
         state.sagas = Some(replies.into_iter().collect());
     }

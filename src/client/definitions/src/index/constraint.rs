@@ -2,8 +2,9 @@
 
 use bytes::{BufMut, Bytes};
 
+use super::keys::{INDEX_CHECKPOINT, INDEX_UNIQUE_STATE, index_prefix};
 use super::{IndexDefinition, IndexVersionId};
-use kvorum_types::codec::keyspace::{self, INDEX_UNIQUE_STATE, index_prefix};
+use kvorum_types::codec::keyspace;
 use kvorum_types::{ConstraintStage, KeyRange, WriteConstraint};
 
 /// A longer prefix is truncated, because shards store their constraints with each write. The constraint then covers
@@ -30,7 +31,7 @@ pub fn recovery_marker_key((id, version): IndexVersionId) -> Bytes {
 /// Returns a key without a row, next to the checkpoint of an index version. The restore of a prefix takes it offline
 /// together with the keys that the version covers. So the version's first shard knows that it must refuse queries.
 pub fn offline_marker_key((id, version): IndexVersionId) -> Bytes {
-    let mut key = index_prefix(id, version, keyspace::INDEX_CHECKPOINT);
+    let mut key = index_prefix(id, version, INDEX_CHECKPOINT);
     key.put_u8(0);
     key.freeze()
 }

@@ -8,6 +8,7 @@ mod definition;
 mod field;
 mod filter;
 mod freshness;
+pub mod keys;
 mod language;
 pub mod limits;
 mod list_ranges;

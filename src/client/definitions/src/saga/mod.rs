@@ -4,6 +4,7 @@
 //! [`Saga`] builds a [`SagaSpec`], and validation turns it into a [`Definition`].
 
 mod definition;
+pub mod keys;
 pub mod limits;
 mod spec;
 mod status;

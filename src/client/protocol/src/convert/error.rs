@@ -28,8 +28,8 @@ pub fn printable_internal(key: &Bytes) -> String {
     match keyspace::strip_user(key) {
         Some(user) => printable(&user),
         // The rest of this key can contain indexed values, which must not reach a log.
-        None if key.first() == Some(&keyspace::INDEX) => {
-            printable(key.get(..keyspace::INDEX_HEADER_BYTES).unwrap_or(key))
+        None if key.first() == Some(&keyspace::DERIVED) => {
+            printable(key.get(..keyspace::DERIVED_HEADER_BYTES).unwrap_or(key))
         }
         None => printable(key),
     }

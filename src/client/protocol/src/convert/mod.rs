@@ -31,9 +31,9 @@ pub use reply::{
     write_reply,
 };
 pub use request::{
-    FeatureOperations, ScanQuery, ValidatedRequest, batch_from_proto, expect_from_proto,
-    expect_to_proto, header_of, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto,
-    validate_request, with_header,
+    ScanQuery, ValidatedRequest, batch_from_proto, expect_from_proto, expect_to_proto, header_of,
+    raw_header, raw_header_mut, request_id_to_proto, scan_from_proto, validate_request,
+    with_header,
 };
 pub use saga::{failure_from_proto, failure_to_proto};
 

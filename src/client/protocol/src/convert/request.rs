@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::changes::{ChangesQuery, changes_query_from_proto};
 use super::expiry::expiry_from_proto;
+use crate::feature::FeatureOperations;
 use crate::v1;
 use crate::v1::session_request::Request;
 use crate::validate::{self, RequestOptions};
@@ -35,9 +36,9 @@ pub enum ValidatedRequest {
         /// which is not 0, but may be in the future.
         id: RequestId,
         /// The reads and writes, sorted and without duplicates, and the merged ranges. If there are no
-        /// writes, `sagas` is not empty.
+        /// writes, `operations` is not empty.
         part: TxnPart,
-        sagas: FeatureOperations,
+        operations: FeatureOperations,
     },
     Lock {
         owner: u128,
@@ -50,25 +51,6 @@ pub enum ValidatedRequest {
     Feature(Box<Request>),
     Timestamp,
     Empty,
-}
-
-/// The parts of a transaction that features translate into reads and writes.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct FeatureOperations {
-    pub starts: Vec<v1::SagaStart>,
-    /// The saga step that the transaction completes.
-    pub step: Option<v1::SagaStepDone>,
-    pub workflows: Vec<v1::WorkflowOperation>,
-    pub absent_values: Vec<v1::UniqueValueRef>,
-}
-
-impl FeatureOperations {
-    pub fn is_empty(&self) -> bool {
-        self.starts.is_empty()
-            && self.step.is_none()
-            && self.workflows.is_empty()
-            && self.absent_values.is_empty()
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -196,12 +178,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
                 .what
                 .ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
         ),
-        Request::IndexCatalogue(_)
-        | Request::IndexVersion(_)
-        | Request::SagaCatalogue(_)
-        | Request::Saga(_)
-        | Request::Lease(_)
-        | Request::Feature(_) => ValidatedRequest::Feature(Box::new(request)),
+        crate::feature_request!() => ValidatedRequest::Feature(Box::new(request)),
         Request::Timestamp(_) => ValidatedRequest::Timestamp,
         Request::Empty(_) => ValidatedRequest::Empty,
     })
@@ -443,11 +420,12 @@ pub fn request_id_to_proto(id: RequestId) -> v1::RequestId {
 }
 
 /// Validates a commit. Sorts its keys and merges its ranges, as [`TxnPart`] requires.
-fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
+fn commit_from_proto(mut commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     validate::commit(&commit)?;
     let start_ts = validate::start_timestamp(commit.start_ts)?;
     let header = validate::header(commit.header.as_ref())?;
     let id = validate::commit_id(header.id, start_ts)?;
+    let operations = FeatureOperations::take(&mut commit);
     let mut reads: Vec<Bytes> = commit.read_keys.iter().map(|key| user_key(key)).collect();
     reads.sort_unstable();
     let mut writes = commit
@@ -463,12 +441,6 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
         .into_iter()
         .map(condition_from_proto)
         .collect::<Result<_>>()?;
-    let sagas = FeatureOperations {
-        starts: commit.saga_starts,
-        step: commit.saga_step,
-        workflows: commit.workflow_operations,
-        absent_values: commit.absent_values,
-    };
     Ok(ValidatedRequest::Commit {
         id,
         part: TxnPart {
@@ -480,7 +452,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
             can_lock: commit.can_lock,
             includes_offline: false,
         },
-        sagas,
+        operations,
     })
 }
 

@@ -228,8 +228,8 @@ proptest! {
         commit.read_ranges.reverse();
         commit.writes.reverse();
         let back = validate_request(Request::Commit(commit)).expect("valid");
-        let sagas = FeatureOperations::default();
-        prop_assert_eq!(back, ValidatedRequest::Commit { id, part, sagas });
+        let operations = crate::feature::FeatureOperations::default();
+        prop_assert_eq!(back, ValidatedRequest::Commit { id, part, operations });
     }
 
     #[test]

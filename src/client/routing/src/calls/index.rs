@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::Destination;
+use kvorum_definitions::index::keys::index_version_range;
 use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
@@ -14,7 +15,6 @@ use kvorum_protocol::v1::index_version_request::What as RequestKind;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::{self, DeadLetter, IndexProgress, IndexRecord, IndexSpec, IndexStatus};
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
 /// In a request to drop an index, this version number stands for all versions.
@@ -344,7 +344,7 @@ impl Connection {
         (id, version): (u64, u32),
         what: RequestKind,
     ) -> Result<ReplyKind> {
-        let key = keyspace::index_version_range(id, version).start;
+        let key = index_version_range(id, version).start;
         let mode = match what {
             RequestKind::Resume(_) | RequestKind::Replay(_) => SendMode::Idempotent,
             RequestKind::Query(_) | RequestKind::Lookup(_) | RequestKind::Dump(_) => {

@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::Connection;
 use crate::request::{SendMode, expect_reply};
 use crate::router::Destination;
+use kvorum_definitions::lease_keys;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::Lease;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{feature, lease, v1};
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, RequestId, Result, Timestamp, limits};
 
 /// New ids are below this limit, so that JSON represents them exactly.
@@ -135,7 +135,7 @@ impl Connection {
         let mut times = HashMap::new();
         for ids in ids.chunks(limits::MAX_GET_KEYS) {
             let request = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
-            let key = keyspace::lease_record(ids[0]);
+            let key = lease_keys::lease_record(ids[0]);
             let reply = self.call_feature(feature::LEASE, key, request).await?;
             let (numbers, _) = reply.as_chunks::<8>();
             for [id, remaining_ms] in numbers.as_chunks::<2>().0 {

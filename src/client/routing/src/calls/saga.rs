@@ -9,6 +9,7 @@ use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
+use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_definitions::saga::{MIN_LIFETIME_MS, check_payload};
 use kvorum_protocol::v1::saga_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::saga_reply::What as ReplyKind;
@@ -165,7 +166,7 @@ impl Connection {
     /// Returns all schedules, sorted by name.
     pub async fn saga_schedules(&self) -> Result<Vec<SagaSchedule>> {
         let mut all = Vec::new();
-        let mut next = Some(keyspace::saga_range().start);
+        let mut next = Some(keyspace::partitioned_range().start);
         while let Some(key) = next.take() {
             let page = schedules(
                 self.saga_request_at(&key, RequestKind::Schedules(true))
@@ -209,7 +210,7 @@ impl Connection {
 
     /// Sends a request about a saga to the leader of its shard.
     pub async fn saga_request(&self, id: &str, what: RequestKind) -> Result<ReplyKind> {
-        self.saga_request_at(&keyspace::saga_row(id, keyspace::SAGA_OPEN, &[]), what)
+        self.saga_request_at(&saga_row(id, SAGA_OPEN, &[]), what)
             .await
     }
 
@@ -256,7 +257,7 @@ impl Connection {
     /// For each shard that can contain sagas, returns the lowest possible key of a saga. The shards come from
     /// the cached shard map.
     pub async fn saga_shard_starts(&self) -> Result<Vec<Bytes>> {
-        let range = keyspace::saga_range();
+        let range = keyspace::partitioned_range();
         let known = self.shared.map.router().shard_starts(&range);
         if !known.is_empty() {
             return Ok(known);

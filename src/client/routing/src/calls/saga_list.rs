@@ -27,7 +27,7 @@ pub struct SagaList {
 impl Connection {
     /// Returns the sagas that match a filter, in no particular order.
     pub fn sagas(&self, filter: SagaFilter) -> SagaList {
-        let next = Some(keyspace::saga_range().start);
+        let next = Some(keyspace::partitioned_range().start);
         SagaList {
             client: self.clone(),
             filter,

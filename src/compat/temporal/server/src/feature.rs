@@ -79,7 +79,7 @@ impl Feature for WorkflowFeature {
     }
 
     fn keyspace(&self) -> KeyRange {
-        keyspace::saga_range()
+        keyspace::partitioned_range()
     }
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {

@@ -26,6 +26,7 @@ use kvorum_client::Client;
 use kvorum_temporal_workflow::api::{
     common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc,
 };
+use kvorum_temporal_workflow::keys::WORKFLOW_OPEN;
 use kvorum_temporal_workflow::namespace::{Namespace, check_namespace_name, namespace_not_found};
 use kvorum_temporal_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
 use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto, require};
@@ -239,7 +240,7 @@ impl EngineRouter {
         let client = self
             .client
             .with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
-        let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
+        let key = codec::keyspace::partition_prefix(partition, WORKFLOW_OPEN).freeze();
         let reply = client
             .connection()
             .call_feature(FEATURE, key, codec::encode_message(call).into())

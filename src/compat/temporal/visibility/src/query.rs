@@ -13,7 +13,7 @@ use kvorum_temporal_workflow::api::service::count_workflow_executions_response::
 use kvorum_temporal_workflow::attributes::attribute_payload;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind};
-use kvorum_types::codec::keyspace::saga_partition;
+use kvorum_types::codec::keyspace::partition_of_id;
 
 pub struct ListQuery {
     pub(crate) filter: ListFilter,
@@ -56,7 +56,7 @@ impl ListQuery {
         if let Some(ids) = query.filter.required_values("WorkflowId") {
             let partitions = ids
                 .into_iter()
-                .map(|id| saga_partition(&kind.stored_id(id)));
+                .map(|id| partition_of_id(&kind.stored_id(id)));
             query.partitions = Some(partitions.collect());
         }
         Ok(query)

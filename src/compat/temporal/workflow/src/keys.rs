@@ -1,4 +1,4 @@
-//! The keys of all rows. They are in the saga keyspace, and use its partitions.
+//! The keys of all rows. They use the kinds from `0x20` in the partitioned keyspace.
 //!
 //! ```text
 //! 03 PARTITION KIND NAMESPACE 00 ...
@@ -19,15 +19,42 @@
 //!
 //! ```text
 //! 03     PARTITION   23        "shop" 00   00 05 "order"   00 02 "r1"   00 00 00 00 00 00 00 05
-//! saga               history   namespace   workflow id     run id       id of the last event
+//! keyspace           history   namespace   workflow id     run id       id of the last event
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use kvorum_types::KeyRange;
-use kvorum_types::codec::keyspace::{self, saga_partition, saga_prefix};
+use kvorum_types::codec::keyspace::{CLEANUP_KIND, partition_of_id, partition_prefix};
 use kvorum_types::{Error, Result};
+
+/// The kind of the row that stores the head of a workflow that is running or still has messages to deliver.
+pub const WORKFLOW_OPEN: u8 = 0x20;
+/// The kind of the row that stores the head of any other workflow.
+pub const WORKFLOW_CLOSED: u8 = 0x21;
+/// The kind of rows that store the rest of a workflow's state, such as its pending activities.
+pub const WORKFLOW_PART: u8 = 0x22;
+/// The kind of rows that store the events of a run.
+pub const WORKFLOW_HISTORY: u8 = 0x23;
+/// The kind of the row that describes a closed run.
+pub const WORKFLOW_RUN: u8 = 0x24;
+/// The kind of rows that list runs, sorted by time.
+pub const WORKFLOW_LISTING: u8 = 0x25;
+/// The kind of rows that index the listing rows. Deleting a workflow also puts such a row.
+pub const WORKFLOW_LIST_INDEX: u8 = CLEANUP_KIND;
+/// The kind of rows that store the schedules of workflows.
+pub const WORKFLOW_SCHEDULE: u8 = 0x26;
+/// The kind of rows that store batch operations on workflows.
+pub const WORKFLOW_BATCH: u8 = 0x27;
+/// The kind of rows that store the namespaces of workflows.
+pub const WORKFLOW_NAMESPACE: u8 = 0x28;
+/// The kind of rows that store Nexus endpoints.
+pub const WORKFLOW_ENDPOINT: u8 = 0x30;
+/// The kind of rows that list the next timer of each workflow, sorted by time.
+pub const WORKFLOW_TIMER: u8 = 0x29;
+/// The kind of rows that list the ready tasks of workflows, sorted by queue, priority and age.
+pub const WORKFLOW_TASK: u8 = 0x2a;
 
 /// Identifies a workflow, a schedule or a batch operation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -91,7 +118,7 @@ impl ObjectName {
 
     /// The partition that contains all rows of the object.
     pub fn partition(&self) -> u8 {
-        saga_partition(&self.id)
+        partition_of_id(&self.id)
     }
 
     /// Returns the key of an object's only row of a kind.
@@ -126,11 +153,11 @@ impl ObjectName {
 
     /// Returns the key of the row that describes a closed run.
     pub fn run_key(&self, run_id: &str) -> Bytes {
-        self.run_prefix(keyspace::WORKFLOW_RUN, run_id).freeze()
+        self.run_prefix(WORKFLOW_RUN, run_id).freeze()
     }
 
     pub fn history_key(&self, run_id: &str, last_event_id: i64) -> Bytes {
-        let mut key = self.run_prefix(keyspace::WORKFLOW_HISTORY, run_id);
+        let mut key = self.run_prefix(WORKFLOW_HISTORY, run_id);
         key.put_i64(last_event_id);
         key.freeze()
     }
@@ -161,7 +188,7 @@ fn put_id(key: &mut BytesMut, id: &str) {
 
 /// Returns the prefix of a namespace's rows of one kind in a partition.
 pub fn namespace_prefix(partition: u8, kind: u8, namespace: &str) -> BytesMut {
-    let mut key = saga_prefix(partition, kind);
+    let mut key = partition_prefix(partition, kind);
     key.put_slice(namespace.as_bytes());
     key.put_u8(0);
     key
@@ -175,7 +202,7 @@ pub fn listed_range(partition: u8, kind: u8, namespace: &str, position: &[u8]) -
 
 /// Returns the first possible listing key for a time. Earlier times sort after it.
 pub fn listing_start(partition: u8, namespace: &str, is_closed: bool, time_ms: u64) -> BytesMut {
-    let mut key = namespace_prefix(partition, keyspace::WORKFLOW_LISTING, namespace);
+    let mut key = namespace_prefix(partition, WORKFLOW_LISTING, namespace);
     key.put_u8(is_closed.into());
     key.put_u64(!time_ms);
     key
@@ -183,7 +210,7 @@ pub fn listing_start(partition: u8, namespace: &str, is_closed: bool, time_ms: u
 
 /// Returns the key of a namespace's settings. All namespaces are in the first partition.
 pub fn namespace_key(namespace: &str) -> Bytes {
-    namespace_prefix(0, keyspace::WORKFLOW_NAMESPACE, namespace).freeze()
+    namespace_prefix(0, WORKFLOW_NAMESPACE, namespace).freeze()
 }
 
 /// Returns the run id at the end of a workflow's listing key.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, EncryptionKey, damaged};
 use crate::prerelease;
+use kvorum_definitions::records::backed_up_records;
 use kvorum_protocol::v1::{BackupRow, BackupRows};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
@@ -32,14 +33,14 @@ impl BackupKind {
         if self == Self::Full {
             ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
         }
-        ranges.push((Section::Sagas, keyspace::saga_range()));
+        ranges.push((Section::Sagas, keyspace::partitioned_range()));
         ranges
     }
 }
 
 /// Returns the ranges of the section [`Section::System`], in key order.
 pub fn system_ranges() -> Vec<KeyRange> {
-    let mut ranges = Vec::from(keyspace::backed_up_records());
+    let mut ranges = Vec::from(backed_up_records());
     ranges.push(KeyRange::prefix(keyspace::RESTORE_PROGRESS));
     ranges.sort_by(|a, b| a.start.cmp(&b.start));
     ranges

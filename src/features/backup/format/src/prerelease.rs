@@ -16,10 +16,10 @@ use serde_json::json;
 use crate::envelope::{self, EncryptionKey, damaged};
 use crate::manifest::{DataFile, Section};
 use kvorum_definitions::index::convert_prerelease_entry;
+use kvorum_definitions::index::keys::index_records;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_saga_core::convert_prerelease_row;
 use kvorum_types::Result;
-use kvorum_types::codec::keyspace;
 
 const HEADER: &[u8] = b"KVBK\x02";
 
@@ -100,7 +100,7 @@ pub(crate) fn convert_manifest(json: &[u8]) -> Option<serde_json::Value> {
 
 /// Converts the values of sagas and index definitions. The other rows have the formats of version 1.
 pub(crate) fn convert_rows(rows: &mut [BackupRow]) -> Result<()> {
-    let indexes = keyspace::index_records();
+    let indexes = index_records();
     for row in rows {
         let Some(value) = row.value.take() else {
             continue;

@@ -401,7 +401,7 @@ impl<'a> RestoreWriter<'a> {
         let mut ranges = target_ranges(prefix);
         if prefix.is_some() {
             // The markers come first, so that no index refuses a query after it has processed the restored keys.
-            ranges.insert(0, keyspace::index_range());
+            ranges.insert(0, keyspace::derived_range());
         }
         self.set_access(progress, &ranges, RangeAccess::Online)
             .await?;
@@ -420,7 +420,7 @@ impl<'a> RestoreWriter<'a> {
 fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
     let partition = |row: &BackupRow| {
         row.key
-            .strip_prefix(&[keyspace::SAGA])
+            .strip_prefix(&[keyspace::PARTITIONED])
             .and_then(|rest| rest.first().copied())
     };
     let mut batches = Vec::new();

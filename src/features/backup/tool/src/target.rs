@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use kvorum_client::Client;
+use kvorum_definitions::index::keys::index_records;
 use kvorum_definitions::index::{CatalogueEntry, IndexDefinition, offline_marker_key};
+use kvorum_definitions::records::backed_up_records;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
@@ -40,12 +42,11 @@ pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
 pub(crate) fn target_ranges(prefix: Option<&KeyPrefix>) -> Vec<KeyRange> {
     let mut ranges = vec![key_range(prefix)];
     if prefix.is_none() {
-        let is_added = |range: &KeyRange| {
-            range.contains(keyspace::ACCESS_RULES) || *range == keyspace::index_records()
-        };
-        ranges.push(keyspace::saga_range());
+        let is_added =
+            |range: &KeyRange| range.contains(keyspace::ACCESS_RULES) || *range == index_records();
+        ranges.push(keyspace::partitioned_range());
         ranges.extend(
-            keyspace::backed_up_records()
+            backed_up_records()
                 .into_iter()
                 .filter(|range| !is_added(range)),
         );
@@ -59,7 +60,7 @@ pub(crate) async fn covering_indexes(
     prefix: &KeyPrefix,
 ) -> Result<Vec<IndexDefinition>> {
     let mut definitions = Vec::new();
-    let mut records = keyspace::index_records();
+    let mut records = index_records();
     while !records.is_empty() {
         for row in next_rows(client, &mut records).await? {
             let index: CatalogueEntry = codec::decode(&row.value.unwrap_or_default(), "an index")?;

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::IndexVersionId;
-use kvorum_types::codec::{self, Replaces, keyspace};
+use kvorum_definitions::index::keys::{
+    INDEX_CHECKPOINT, INDEX_DEAD_LETTER, INDEX_DEFINITION, index_prefix,
+};
+use kvorum_types::codec::{self, Replaces};
 use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// The state of an index.
@@ -154,18 +157,18 @@ impl IndexCheckpoint {
 
 /// Returns the key of the checkpoint of an index version.
 pub fn checkpoint_key((id, version): IndexVersionId) -> Bytes {
-    keyspace::index_prefix(id, version, keyspace::INDEX_CHECKPOINT).freeze()
+    index_prefix(id, version, INDEX_CHECKPOINT).freeze()
 }
 
 /// Returns the key of the definition of an index version. The definition never changes.
 pub fn definition_key((id, version): IndexVersionId) -> Bytes {
-    keyspace::index_prefix(id, version, keyspace::INDEX_DEFINITION).freeze()
+    index_prefix(id, version, INDEX_DEFINITION).freeze()
 }
 
 /// Returns the key range of an index version's dead letters. Each key consists of the start of this range,
 /// followed by the user key of the row that can't be indexed.
 pub fn dead_letter_range((id, version): IndexVersionId) -> KeyRange {
-    KeyRange::prefix(keyspace::index_prefix(id, version, keyspace::INDEX_DEAD_LETTER).freeze())
+    KeyRange::prefix(index_prefix(id, version, INDEX_DEAD_LETTER).freeze())
 }
 
 /// A record of a row that can't be indexed.

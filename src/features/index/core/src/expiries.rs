@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::IndexVersionId;
-use kvorum_types::codec::keyspace::{INDEX_EXPIRY, INDEX_HEADER_BYTES, index_prefix};
+use kvorum_definitions::index::keys::{INDEX_EXPIRY, index_prefix};
+use kvorum_types::codec::keyspace::DERIVED_HEADER_BYTES;
 use kvorum_types::{Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
-const PREFIX_BYTES: usize = INDEX_HEADER_BYTES + size_of::<u64>();
+const PREFIX_BYTES: usize = DERIVED_HEADER_BYTES + size_of::<u64>();
 
 /// The changes that one batch makes to the list.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +67,10 @@ impl ExpiryChanges {
 
     /// Returns the expiry in a stored key of the list, or `None` if these changes remove it.
     pub fn kept(&self, row: &Bytes) -> Result<Option<Timestamp>> {
-        let Some(ts) = row.get(INDEX_HEADER_BYTES..).and_then(<[u8]>::first_chunk) else {
+        let Some(ts) = row
+            .get(DERIVED_HEADER_BYTES..)
+            .and_then(<[u8]>::first_chunk)
+        else {
             return Err(Error::corrupt(format!(
                 "the index row \"{}\" lacks its expiry",
                 row.escape_ascii()

@@ -29,9 +29,10 @@ use super::{
     Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy, layout, lists,
     unsuitable,
 };
+use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_GROUP};
 use kvorum_definitions::index::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 use kvorum_types::Timestamp;
-use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, INDEX_HEADER_BYTES};
+use kvorum_types::codec::keyspace::DERIVED_HEADER_BYTES;
 
 /// A row with more keys that are too long is left out entirely. This limits the work for a large field next to a list.
 pub(super) const MAX_LONG_KEYS: usize = 16;
@@ -394,7 +395,7 @@ impl Extraction<'_> {
         }
 
         let key = self.row.key;
-        let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;
+        let max_key_bytes = MAX_INDEX_KEY_BYTES - DERIVED_HEADER_BYTES;
         if key.len() > max_key_bytes {
             let found = format!("in a row with {} bytes in its key", key.len());
             let expected = format!("in a row with at most {max_key_bytes}");

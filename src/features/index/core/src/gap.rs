@@ -23,11 +23,12 @@ use super::extract::RowContribution;
 use super::page_token::PageToken;
 use super::text::GapWords;
 use super::{Datum, Field, IndexDefinition, QueryPlan, layout, ranges, unsuitable};
+use kvorum_definitions::index::keys::{INDEX_GAP, index_prefix, index_version_range};
 use kvorum_definitions::index::limits::{
     MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_QUERY_DEAD_LETTERS,
 };
 use kvorum_definitions::index::{IndexVersionId, SortOrder};
-use kvorum_types::codec::keyspace::{self, INDEX_GAP, INDEX_HEADER_BYTES};
+use kvorum_types::codec::keyspace::DERIVED_HEADER_BYTES;
 use kvorum_types::{Direction, Error, KeyRange, Result, limits, prefix_end};
 
 /// The maximum size of the gaps that one page of a query examines.
@@ -37,8 +38,8 @@ const INITIAL_ROWS: usize = 16;
 
 /// Returns the key range of all gaps of an index version.
 pub fn gap_range((id, version): IndexVersionId) -> KeyRange {
-    let start = keyspace::index_prefix(id, version, INDEX_GAP).freeze();
-    KeyRange::new(start, keyspace::index_version_range(id, version).end)
+    let start = index_prefix(id, version, INDEX_GAP).freeze();
+    KeyRange::new(start, index_version_range(id, version).end)
 }
 
 /// Returns the fields that a gap contains: all that a query can use.
@@ -329,7 +330,7 @@ pub(super) fn incomplete(definition: &IndexDefinition, user_key: &[u8], reason: 
 }
 
 fn user_key<'k>(definition: &IndexDefinition, gap_key: &'k [u8]) -> Option<&'k [u8]> {
-    let (header, rest) = gap_key.split_at_checked(INDEX_HEADER_BYTES)?;
+    let (header, rest) = gap_key.split_at_checked(DERIVED_HEADER_BYTES)?;
     let level = header.last()?.checked_sub(INDEX_GAP)?;
     let orders = definition.entry_columns().map(|field| field.order);
     Some(&rest[leading_bytes(orders.take(level.into()), rest)?..])

@@ -35,7 +35,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, SortOrder};
-use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
+use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
 /// The format of the values of index rows, except for groups with sums.

@@ -23,8 +23,8 @@ use super::{
     Datum, Field, FilterCondition, FilterExpr, Predicate, SortOrder, string_prefix_range,
     type_range,
 };
+use kvorum_definitions::index::keys::INDEX_ENTRY;
 use kvorum_definitions::index::limits::MAX_QUERY_RANGES;
-use kvorum_types::codec::keyspace::INDEX_ENTRY;
 use kvorum_types::limits::MAX_KEY_BYTES;
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
 

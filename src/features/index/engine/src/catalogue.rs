@@ -7,13 +7,14 @@
 use bytes::Bytes;
 
 use crate::wire::record_to_proto;
+use kvorum_definitions::index::keys::{index_record, index_records};
+use kvorum_definitions::lease_keys;
 use kvorum_index_core::CatalogueEntry;
 use kvorum_member::system_records::SystemRecords;
 use kvorum_protocol::convert::{index_spec_from_proto, is_same_index};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_protocol::validate;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, Timestamp};
 
 /// The maximum number of indexes in a cluster. There is a limit because each index has its own projector,
@@ -61,7 +62,7 @@ impl IndexCatalogue<'_> {
     /// Returns whether the restore of a whole cluster is unfinished. No other restore takes keys of the system keyspace offline.
     fn is_restoring(&self) -> bool {
         let state = self.0.reads.replica.group().state();
-        let leases = keyspace::lease_records();
+        let leases = lease_keys::lease_records();
         state
             .constraints
             .is_offline(Timestamp::MAX, |range| range.covers(&leases))
@@ -92,7 +93,7 @@ impl IndexCatalogue<'_> {
     async fn list(&self) -> Result<Vec<v1::IndexRecord>> {
         let found = self
             .0
-            .list::<CatalogueEntry>(&keyspace::index_records(), "the record of an index")
+            .list::<CatalogueEntry>(&index_records(), "the record of an index")
             .await?;
         let named = |(name, index): (Bytes, CatalogueEntry)| {
             record_to_proto(&String::from_utf8_lossy(&name), &index)
@@ -104,7 +105,7 @@ impl IndexCatalogue<'_> {
         validate::name("an index", name)?;
         let found = self
             .0
-            .find::<CatalogueEntry>(&keyspace::index_record(name), &record_of(name))
+            .find::<CatalogueEntry>(&index_record(name), &record_of(name))
             .await?;
         Ok(found.map(|index| record_to_proto(name, &index)))
     }
@@ -207,7 +208,7 @@ impl IndexCatalogue<'_> {
         validate::name("an index", name)?;
         let (_, index) = self
             .0
-            .change(&keyspace::index_record(name), &record_of(name), change)
+            .change(&index_record(name), &record_of(name), change)
             .await?;
         Ok(index.map(|index| record_to_proto(name, &index)))
     }

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use crate::store::IndexStore;
 use crate::wire::{protection_owner, version_ref};
 use kvorum_client::Client;
+use kvorum_definitions::index::keys::index_version_range;
 use kvorum_index_core::{IndexVersionId, checkpoint_key};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::index_catalogue_request::What;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
 
 const ROWS_PER_TXN: usize = 1_000;
@@ -62,7 +62,7 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
     crate::unique::pass_on_marker(store, client, name, id).await?;
     crate::unique::end(store, id).await?;
 
-    let mut range = keyspace::index_version_range(id.0, id.1);
+    let mut range = index_version_range(id.0, id.1);
     let mut max_rows = ROWS_PER_TXN;
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;

@@ -29,7 +29,7 @@ use kvorum_client::{ChangeEvent, Delivery};
 use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, RowTimestamps, text_format};
 use kvorum_memory::ComputeLimiter;
 use kvorum_platform::task;
-use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_replica::peer_call::{PeerCall, PeerCallClass};
 use kvorum_types::{BeforeImage, Change, Error, NodeId, Result};
 
 /// The size of the events that are divided at a time. The projector keeps any single event that is larger.
@@ -50,7 +50,7 @@ type EventDeltas = HashMap<Bytes, Delta>;
 type ExtractionRequest = (Bytes, String, Vec<EventRows>);
 
 pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> =
-    PeerCall::new(CallKind::IndexExtract);
+    PeerCall::of_feature(26, "IndexExtract", PeerCallClass::FeatureUpdates);
 
 kvorum_replica::peer_calls!(CALL);
 

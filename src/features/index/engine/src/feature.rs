@@ -30,6 +30,7 @@ use kvorum_protocol::v1::{
     self, index_catalogue_request, index_version_reply, index_version_request,
 };
 use kvorum_replica::peer_call::CallHandlers;
+use kvorum_types::bugs::Bug;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, RequestId, Result, Timestamp};
 
@@ -60,12 +61,16 @@ impl Feature for IndexFeature {
         crate::service::methods()
     }
 
+    fn injected_bugs() -> &'static [Bug] {
+        crate::injected_bugs::ALL
+    }
+
     fn name(&self) -> &'static str {
         kvorum_protocol::feature::INDEX
     }
 
     fn keyspace(&self) -> KeyRange {
-        keyspace::index_range()
+        keyspace::derived_range()
     }
 
     fn add_peer_calls(&self, handlers: &mut CallHandlers) {

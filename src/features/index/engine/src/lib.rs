@@ -35,6 +35,7 @@ mod collect;
 mod extraction;
 mod feature;
 mod feed;
+mod injected_bugs;
 mod permissions;
 mod projector;
 mod projectors;

@@ -202,7 +202,7 @@ impl Projectors {
         let catalogue = SystemCache::default();
         loop {
             timer.tick().await;
-            if !self.store.leads_any(&keyspace::index_range()) {
+            if !self.store.leads_any(&keyspace::derived_range()) {
                 self.stop();
             } else if let Err(error) = self.sync(&catalogue).await {
                 tracing::debug!(%error, "can't read the catalogue of indexes now");

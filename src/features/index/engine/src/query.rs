@@ -13,6 +13,7 @@ use crate::ranking_cache::SearchId;
 use crate::search::SearchDriver;
 use crate::store::IndexStore;
 use crate::wire;
+use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_index_core::{
     ALLOW_INCOMPLETE, DeadLetter, EntryItem, GapReader, IndexCheckpoint, IndexReader, IndexState,
     IndexVersionId, Query, QueryPlan, QueryText, ResultItem, ScanAction, ScannedRows, SearchReader,
@@ -288,15 +289,11 @@ impl VersionReader<'_> {
     pub async fn dump(&self, from: v1::DumpIndex) -> Result<v1::IndexDump> {
         let at = validate::read_at(from.read_ts, None)?;
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
-        let rows =
-            |kind| KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, kind).freeze());
+        let rows = |kind| KeyRange::prefix(index_prefix(self.id.0, self.id.1, kind).freeze());
         // Read entries and groups as one range, because groups directly follow entries in the key order.
-        let mut range = KeyRange::new(
-            rows(keyspace::INDEX_ENTRY).start,
-            rows(keyspace::INDEX_GROUP).end,
-        );
+        let mut range = KeyRange::new(rows(INDEX_ENTRY).start, rows(INDEX_GROUP).end);
         // The keys in a dump lack their keyspace byte.
-        let from_key = Bytes::from([&[keyspace::INDEX], &from.from[..]].concat());
+        let from_key = Bytes::from([&[keyspace::DERIVED], &from.from[..]].concat());
         let gaps = gap_range(self.id);
         let mut next_range = Some(gaps.start.clone());
         if from_key >= gaps.start {

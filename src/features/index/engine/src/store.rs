@@ -16,15 +16,15 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::ranking_cache::RankingCache;
 use kvorum_client::Client;
+use kvorum_definitions::index::keys::index_version_range;
 use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
 use kvorum_member::candidates::{CallTimeout, Candidates};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_member::{FeatureContext, cluster_map};
 use kvorum_memory::ComputeLimiter;
 use kvorum_multiraft::MultiRaft;
-use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall, PeerMessage};
+use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass, PeerMessage};
 use kvorum_shard::ScanPage;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,
     Timestamp,
@@ -46,9 +46,10 @@ type RecordsAt = (Timestamp, Vec<Option<Record>>);
 type IndexShards = Vec<(ShardDescriptor, NodeId)>;
 type CachedIndexShards = Option<(Instant, Arc<IndexShards>)>;
 
-const READ: PeerCall<(Vec<Bytes>, ReadAt), RecordsAt> = PeerCall::new(CallKind::IndexRead);
+const READ: PeerCall<(Vec<Bytes>, ReadAt), RecordsAt> =
+    PeerCall::of_feature(24, "IndexRead", PeerCallClass::FeatureReads);
 const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> =
-    PeerCall::new(CallKind::IndexPage);
+    PeerCall::of_feature(25, "IndexPage", PeerCallClass::FeatureReads);
 
 kvorum_replica::peer_calls!(READ, PAGE);
 
@@ -236,7 +237,7 @@ impl IndexStore {
 
     /// Returns the shards of an index version. The result may be outdated.
     pub async fn shards(&self, (id, version): IndexVersionId) -> Result<IndexShards> {
-        self.shards_in(&keyspace::index_version_range(id, version), MAX_MAP_AGE)
+        self.shards_in(&index_version_range(id, version), MAX_MAP_AGE)
             .await
     }
 
@@ -245,7 +246,7 @@ impl IndexStore {
     /// The task that updates the index shares its work with these nodes. An index with one shard has none. Fails with
     /// `Moved` if this node has no replica of the version's first shard.
     pub async fn other_leaders(&self, id: IndexVersionId) -> Result<Vec<NodeId>> {
-        let range = keyspace::index_version_range(id.0, id.1);
+        let range = index_version_range(id.0, id.1);
         let has_one_shard = {
             let first_shard = self.containing(&range.start)?;
             first_shard.group().state().descriptor.range.covers(&range)

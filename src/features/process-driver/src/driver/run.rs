@@ -25,7 +25,7 @@ use crate::task_index::{Subqueue, parse_task_key, partition, row_key};
 use crate::timers::TICK;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
-use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::codec::keyspace::partitioned_range;
 use kvorum_types::{Error, Result, Timestamp};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -117,7 +117,7 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Reads at most one row, to find out whether the shard is empty.
     async fn probe_contents(&self, at: Timestamp) -> Result<ShardContents> {
-        let mut unread = self.shard.keys.intersect(&saga_range());
+        let mut unread = self.shard.keys.intersect(&partitioned_range());
         let page = self.store().next_page(&mut unread, at, 1).await?;
 
         // An empty page proves nothing unless the read has reached the end of the range.

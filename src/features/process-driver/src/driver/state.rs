@@ -28,7 +28,7 @@ use crate::timers::Timers;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_platform::TaskGroup;
-use kvorum_types::codec::keyspace::SAGA;
+use kvorum_types::codec::keyspace::PARTITIONED;
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The time after which a damaged process or record is read again.
@@ -76,7 +76,7 @@ pub struct Driver<E: ProcessEngine> {
 
 /// Whether the driver must learn of changes to this key: that of an open head, an input or a record.
 fn is_watched<E: ProcessEngine>(key: &[u8]) -> bool {
-    let [SAGA, _, kind, ..] = key else {
+    let [PARTITIONED, _, kind, ..] = key else {
         return false;
     };
     *kind == E::ROWS.open || E::INPUT_KINDS.contains(kind) || E::RECORD_KINDS.contains(kind)

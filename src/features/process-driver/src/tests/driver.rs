@@ -11,7 +11,7 @@ use crate::timers::MANY_TRANSIENT;
 use crate::window::MAX_WINDOW_BYTES;
 use crate::{EngineClock, Freshness, ProcessChange, ShardStore, Timers};
 use kvorum_memory::{MemoryLimit, Purpose};
-use kvorum_types::codec::keyspace::{saga_range, saga_shard_starts};
+use kvorum_types::codec::keyspace::{partition_shard_starts, partitioned_range};
 use kvorum_types::{ErrorKind, KeyRange};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -148,11 +148,11 @@ async fn timers_and_tasks_survive_a_split_and_a_merge() {
         due_ms: NOW_MS,
         ..Job::ready(1 + n)
     });
-    let half = KeyRange::new(saga_range().start, saga_shard_starts(2).pop());
+    let half = KeyRange::new(partitioned_range().start, partition_shard_starts(2).pop());
     let (left, right): (Vec<Bytes>, Vec<Bytes>) = (0..600)
         .map(|n| key(&n.to_string()))
         .partition(|key| half.contains(key));
-    for (keys, expected) in [(half, left), (saga_range(), right)] {
+    for (keys, expected) in [(half, left), (partitioned_range(), right)] {
         let jobs = Jobs::lead_range(&store, keys).await;
         until(|| jobs.fired.lock().len() == expected.len()).await;
         for key in expected.into_iter().map(Some).chain([None]) {
@@ -238,7 +238,7 @@ async fn heartbeats(jobs: &Jobs, key: &Bytes) -> u64 {
 async fn heartbeat_costs(count: u64) -> (usize, usize, u64) {
     let store = store_with(count, |_| Job::sleeping(NOW_MS + HOUR_MS));
     let limit = MemoryLimit::new(1 << 20);
-    let jobs = Jobs::lead_within(&store, saga_range(), &limit).await;
+    let jobs = Jobs::lead_within(&store, partitioned_range(), &limit).await;
     let keys = Vec::from_iter((0..count).map(|number| key(&number.to_string())));
     for key in keys.iter().chain(&keys) {
         jobs.change(key, |job| job.heartbeats += 1)

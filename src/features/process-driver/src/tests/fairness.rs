@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::support::{Jobs, TestStore, key, until};
 use crate::queues::{PollResult, TaskQueues};
 use crate::{EngineShard, IndexEntries, ProcessEngine, ReadyTask};
-use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::codec::keyspace::partitioned_range;
 
 /// More tasks than fit into memory.
 const MANY: u64 = 20_000;
@@ -22,7 +22,7 @@ impl QueueLeader {
         let queues = TaskQueues::new(
             EngineShard {
                 store: store.clone(),
-                keys: saga_range(),
+                keys: partitioned_range(),
             },
             Jobs::ROWS,
         );

@@ -10,13 +10,13 @@ use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller};
 use crate::queues::{MAX_POLLERS, PollResult, SWEEP_QUEUES, TaskQueues};
 use crate::task_index::Subqueue;
 use crate::{EngineShard, ProcessEngine, QueueRate, ReadyTask, TokenBuckets};
-use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::codec::keyspace::partitioned_range;
 
 fn queues() -> Arc<TaskQueues<()>> {
     let queues = TaskQueues::new(
         EngineShard {
             store: Arc::<TestStore>::default(),
-            keys: saga_range(),
+            keys: partitioned_range(),
         },
         Jobs::ROWS,
     );
@@ -275,7 +275,7 @@ async fn a_stalled_read_does_not_delay_other_queues() {
     let queues = TaskQueues::<()>::new(
         EngineShard {
             store,
-            keys: saga_range(),
+            keys: partitioned_range(),
         },
         Jobs::ROWS,
     );

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::*;
 use kvorum_memory::MemoryLimit;
-use kvorum_types::codec::keyspace::{saga_range, saga_row};
+use kvorum_types::codec::keyspace::{partition_of_id, partition_prefix, partitioned_range};
 use kvorum_types::{
     Conflict, ConflictReason, Error, Expiry, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite,
 };
@@ -238,7 +238,9 @@ impl Job {
 }
 
 pub fn key(name: &str) -> Bytes {
-    saga_row(name, Jobs::ROWS.open, &[])
+    let mut key = partition_prefix(partition_of_id(name), Jobs::ROWS.open);
+    key.extend_from_slice(name.as_bytes());
+    key.freeze()
 }
 
 pub async fn until(condition: impl Fn() -> bool) {
@@ -260,7 +262,7 @@ pub struct Jobs {
 
 impl Jobs {
     pub async fn lead(store: &Arc<TestStore>) -> Arc<Self> {
-        Self::lead_range(store, saga_range()).await
+        Self::lead_range(store, partitioned_range()).await
     }
 
     pub async fn lead_range(store: &Arc<TestStore>, keys: KeyRange) -> Arc<Self> {

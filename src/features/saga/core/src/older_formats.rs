@@ -11,8 +11,9 @@ use super::{
     Failure, HistoryEntry, HistoryEntryKind, KeyScope, OutboxEntry, ParentSaga, PauseCause,
     SagaOutcome, SagaPhase, SagaState, Signal, StepState, TaskKind, TaskState,
 };
+use kvorum_definitions::saga::keys::{SAGA_CLOSED, SAGA_HISTORY, SAGA_OPEN};
 use kvorum_types::Result;
-use kvorum_types::codec::keyspace::{SAGA, SAGA_CLOSED, SAGA_HISTORY, SAGA_OPEN};
+use kvorum_types::codec::keyspace::PARTITIONED;
 use kvorum_types::codec::{self, Replaces};
 
 #[derive(Serialize, Deserialize)]
@@ -187,7 +188,7 @@ kvorum_types::stored!(SagaStateV1, PrereleaseSagaState, PrereleaseHistoryRow);
 /// `Corrupt` if the value is malformed.
 pub fn convert_prerelease_row(key: &[u8], value: Bytes) -> Result<Bytes> {
     match key {
-        [SAGA, _, SAGA_OPEN | SAGA_CLOSED, ..] => {
+        [PARTITIONED, _, SAGA_OPEN | SAGA_CLOSED, ..] => {
             let old: PrereleaseSagaState = codec::decode(&value, "the state of a saga")?;
             let state = SagaState {
                 key_scope: KeyScope::Prerelease,
@@ -195,7 +196,7 @@ pub fn convert_prerelease_row(key: &[u8], value: Bytes) -> Result<Bytes> {
             };
             Ok(state.encode())
         }
-        [SAGA, _, SAGA_HISTORY, ..] => {
+        [PARTITIONED, _, SAGA_HISTORY, ..] => {
             let PrereleaseHistoryRow(old) = codec::decode(&value, "the history of a saga")?;
             let convert =
                 |PrereleaseEntry { at_ms, step, kind }| HistoryEntry { at_ms, step, kind };

@@ -28,12 +28,13 @@ use super::{
     Definition, HistoryEntry, KeyScope, SagaChange, SagaState, SagaStatus, TaskRef, TaskToken,
 };
 use kvorum_definitions::saga::MIN_LIFETIME_MS;
+use kvorum_definitions::saga::keys::{
+    SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP,
+    SAGA_HISTORY, SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_row,
+};
 use kvorum_definitions::saga::limits;
 use kvorum_types::codec;
-use kvorum_types::codec::keyspace::{
-    SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP,
-    SAGA_HISTORY, SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
-};
+use kvorum_types::codec::keyspace::{partition_of_id, partition_prefix};
 use kvorum_types::{Error, Result, TxnWrite};
 
 /// The result of a `txn` step, as written by its transaction.
@@ -196,7 +197,7 @@ fn status_number(status: SagaStatus) -> u8 {
 /// Returns the key prefix of the rows that list the sagas with this `status`. If `name` is set, the prefix
 /// only covers sagas with this definition.
 pub fn by_status_prefix(partition: u8, status: SagaStatus, name: Option<&str>) -> Bytes {
-    let mut key = saga_prefix(partition, SAGA_BY_STATUS);
+    let mut key = partition_prefix(partition, SAGA_BY_STATUS);
     key.put_u8(status_number(status));
     if let Some(name) = name {
         key.put_slice(name.as_bytes());
@@ -213,13 +214,13 @@ fn listing_key(prefix: &[u8], at_ms: u64, id: &str) -> Bytes {
 }
 
 fn by_status_key(id: &str, state: &SagaState) -> Bytes {
-    let prefix = by_status_prefix(saga_partition(id), state.status(), Some(&state.name));
+    let prefix = by_status_prefix(partition_of_id(id), state.status(), Some(&state.name));
     listing_key(&prefix, state.created_ms, id)
 }
 
 /// Returns the key prefix of the rows that list the sagas whose `attribute` has this `value`.
 pub fn by_attribute_prefix(partition: u8, attribute: &str, value: &str) -> Bytes {
-    let mut key = saga_prefix(partition, SAGA_BY_ATTRIBUTE);
+    let mut key = partition_prefix(partition, SAGA_BY_ATTRIBUTE);
     for part in [attribute, value] {
         key.put_slice(part.as_bytes());
         key.put_u8(0);
@@ -230,7 +231,7 @@ pub fn by_attribute_prefix(partition: u8, attribute: &str, value: &str) -> Bytes
 fn by_attribute_keys(id: &str, state: &SagaState) -> impl Iterator<Item = Bytes> {
     state.attributes.iter().map(move |(attribute, value)| {
         listing_key(
-            &by_attribute_prefix(saga_partition(id), attribute, value),
+            &by_attribute_prefix(partition_of_id(id), attribute, value),
             state.created_ms,
             id,
         )
@@ -262,7 +263,7 @@ pub fn expires_ms(state: &SagaState, definition: &Definition) -> u64 {
 }
 
 fn by_expiry_key(id: &str, expires_ms: u64) -> Bytes {
-    let mut key = saga_prefix(saga_partition(id), SAGA_BY_EXPIRY);
+    let mut key = partition_prefix(partition_of_id(id), SAGA_BY_EXPIRY);
     key.put_u64(expires_ms);
     key.put_slice(id.as_bytes());
     key.freeze()

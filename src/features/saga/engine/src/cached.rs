@@ -13,19 +13,20 @@ use bytes::Bytes;
 
 use crate::definition_cache::share_bytes;
 use crate::injected_bugs;
+use kvorum_definitions::saga::keys::{SAGA_CLOSED, SAGA_OPEN, SAGA_TASK, SAGA_TIMER};
 use kvorum_process_driver::{ProcessRows, ProcessTimer, ReadyTask, StoredRows};
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaChange, SagaEvent, SagaState, StepState, TaskKind,
     TaskRef, TransitionError, apply, committed_start_key, transition_writes,
 };
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec;
 use kvorum_types::{Result, TxnWrite};
 
 pub const SAGA_ROWS: ProcessRows = ProcessRows {
-    open: keyspace::SAGA_OPEN,
-    closed: keyspace::SAGA_CLOSED,
-    timer: keyspace::SAGA_TIMER,
-    task: keyspace::SAGA_TASK,
+    open: SAGA_OPEN,
+    closed: SAGA_CLOSED,
+    timer: SAGA_TIMER,
+    task: SAGA_TASK,
 };
 /// The estimated size of the message that sends a task to a worker, without the saga's input and outputs.
 const TASK_OVERHEAD_BYTES: u64 = 1_024;

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use kvorum_definitions::saga::keys::{saga_queue, saga_queues, saga_record, saga_records};
 use kvorum_member::system_records::SystemRecords;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_catalogue_request::What;
 use kvorum_saga_core::{Definition, check_name};
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, Timestamp};
 
 const MAX_VERSIONS: usize = 1_000;
@@ -45,10 +45,7 @@ impl SagaCatalogue<'_> {
         match what {
             What::Define(json) => reply.definitions.push(self.define(&json).await?),
             What::Find(name) if name.is_empty() => {
-                let found = self
-                    .0
-                    .list(&keyspace::saga_records(), "a saga definition")
-                    .await?;
+                let found = self.0.list(&saga_records(), "a saga definition").await?;
                 for (name, versions) in found {
                     reply
                         .definitions
@@ -57,18 +54,12 @@ impl SagaCatalogue<'_> {
             }
             What::Find(name) => {
                 check_name("the saga", &name)?;
-                let found = self
-                    .0
-                    .find(&keyspace::saga_record(&name), &record_of(&name))
-                    .await?;
+                let found = self.0.find(&saga_record(&name), &record_of(&name)).await?;
                 reply.definitions = to_proto(&name, found.unwrap_or_default());
             }
             What::SetQueue(queue) => reply.queues.push(self.set_queue(queue).await?),
             What::Queues(_) => {
-                let found = self
-                    .0
-                    .list(&keyspace::saga_queues(), "a task queue")
-                    .await?;
+                let found = self.0.list(&saga_queues(), "a task queue").await?;
                 let named = |(name, queue): (Bytes, SagaQueueSettings)| v1::SagaQueue {
                     name: String::from_utf8_lossy(&name).into_owned(),
                     rate_per_s: queue.rate_per_s,
@@ -111,7 +102,7 @@ impl SagaCatalogue<'_> {
         };
         let (_, versions) = self
             .0
-            .change(&keyspace::saga_record(&name), &record_of(&name), change)
+            .change(&saga_record(&name), &record_of(&name), change)
             .await?;
         let mut all = to_proto(&name, versions.unwrap_or_default()).into_iter();
         all.find(|one| one.version == version).ok_or_else(|| {
@@ -129,7 +120,7 @@ impl SagaCatalogue<'_> {
             )));
         }
         let new = (rate > 0.0).then_some(SagaQueueSettings { rate_per_s: rate });
-        let key = keyspace::saga_queue(&queue.name);
+        let key = saga_queue(&queue.name);
         self.0
             .change(&key, "the settings of a task queue", |_, _| Ok(new.clone()))
             .await?;

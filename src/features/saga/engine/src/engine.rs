@@ -8,13 +8,13 @@ use tokio::time::Instant;
 use crate::definition_cache::DefinitionCache;
 use crate::reader::SagaReader;
 use kvorum_client::Client;
+use kvorum_definitions::saga::keys::{SAGA_BY_EXPIRY, SAGA_CLOSED};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_memory::ComputeLimiter;
 use kvorum_process_driver::{ChangeWaiters, Driver, Timers, WaitDeadline};
 use kvorum_protocol::v1;
 use kvorum_saga_core::limits;
 use kvorum_saga_core::{Definition, SagaState, open_key};
-use kvorum_types::codec::keyspace::{SAGA_BY_EXPIRY, SAGA_CLOSED};
 use kvorum_types::{Error, ReadAt, Result};
 
 /// The time limit for the work that no request is waiting for.

@@ -21,6 +21,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::{self, saga_catalogue_request, saga_request};
 use kvorum_two_phase_commit::TxnCommit;
+use kvorum_types::bugs::Bug;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyRange, RequestId, Result, limits};
 
@@ -41,12 +42,16 @@ impl Feature for SagaFeature {
         crate::service::methods()
     }
 
+    fn injected_bugs() -> &'static [Bug] {
+        crate::injected_bugs::ALL
+    }
+
     fn name(&self) -> &'static str {
         kvorum_protocol::feature::SAGA
     }
 
     fn keyspace(&self) -> KeyRange {
-        keyspace::saga_range()
+        keyspace::partitioned_range()
     }
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
@@ -125,7 +130,8 @@ impl Feature for SagaFeature {
                 )),
                 Request::Saga(request) => {
                     let v1::SagaRequest { place, what, .. } = *request;
-                    if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES
+                    if place.first() != Some(&keyspace::PARTITIONED)
+                        || place.len() > limits::MAX_KEY_BYTES
                     {
                         return Err(Error::invalid(
                             "invalid place in the saga request: set it to the prefix of the rows of the saga",

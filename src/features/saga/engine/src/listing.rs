@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::reader::{SagaReader, check_attribute};
 use crate::wire::{open_steps, schedule_to_proto, summary_to_proto};
+use kvorum_definitions::saga::keys::{SAGA_BY_STATUS, SAGA_SCHEDULE};
 use kvorum_protocol::v1;
 use kvorum_saga_core::limits::{MAX_SAGA_ATTRIBUTES, MAX_SAGA_ID_BYTES};
 use kvorum_saga_core::{
@@ -131,15 +132,17 @@ impl SagaReader<'_> {
     /// key is empty after the last such shard.
     fn rest_of_shard(&self, start_key: &Bytes) -> Result<(KeyRange, Bytes)> {
         let rest = KeyRange::new(start_key.clone(), self.rows.shard_range(start_key)?.end);
-        let rest = rest.intersect(&keyspace::saga_range()).ok_or_else(|| {
-            Error::invalid(
-                "the page position is invalid; start without one, and continue with `next`",
-            )
-        })?;
+        let rest = rest
+            .intersect(&keyspace::partitioned_range())
+            .ok_or_else(|| {
+                Error::invalid(
+                    "the page position is invalid; start without one, and continue with `next`",
+                )
+            })?;
         let next_shard = rest
             .end
             .clone()
-            .filter(|end| keyspace::saga_range().contains(end));
+            .filter(|end| keyspace::partitioned_range().contains(end));
         Ok((rest, next_shard.unwrap_or_default()))
     }
 
@@ -160,7 +163,7 @@ impl SagaReader<'_> {
         let mut reply = v1::SagaSchedules::default();
         let page_end = self.page_end();
         for partition in partition_of(start_key)..=u8::MAX {
-            let prefix = keyspace::saga_prefix(partition, keyspace::SAGA_SCHEDULE);
+            let prefix = keyspace::partition_prefix(partition, SAGA_SCHEDULE);
             let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else {
                 continue;
             };
@@ -194,7 +197,7 @@ impl SagaReader<'_> {
                 reply.encoded_len() >= limits::MAX_PAGE_BYTES || Instant::now() >= page_end;
             if is_full
                 && let Some(end) = range.end
-                && keyspace::saga_range().contains(&end)
+                && keyspace::partitioned_range().contains(&end)
             {
                 reply.next = end;
                 return Ok(reply);
@@ -356,7 +359,7 @@ impl SagaListFilter {
     }
 
     /// Returns the key prefixes to scan for all matching sagas of a partition (see
-    /// [`keyspace::saga_partition`]), in key order.
+    /// [`keyspace::partition_of_id`]), in key order.
     fn prefixes(&self, partition: u8) -> Vec<Bytes> {
         // The index rows of any one attribute list all matching sagas. Choose the smallest name, so that all pages
         // scan the same rows, whatever the order of the map.
@@ -368,7 +371,7 @@ impl SagaListFilter {
             name => Some(name),
         };
         if name.is_none() && self.request.status.is_empty() {
-            return vec![keyspace::saga_prefix(partition, keyspace::SAGA_BY_STATUS).freeze()];
+            return vec![keyspace::partition_prefix(partition, SAGA_BY_STATUS).freeze()];
         }
         self.statuses
             .iter()

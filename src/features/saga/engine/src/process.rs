@@ -23,6 +23,10 @@ use crate::definition_cache::share_bytes;
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
+use kvorum_definitions::saga::keys::{
+    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row,
+    saga_row_range,
+};
 use kvorum_process_driver::{
     CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer,
     QueueRate, ReadyTask, StoredRows, TaskOffer, WorkMemory,
@@ -31,10 +35,6 @@ use kvorum_protocol::v1;
 use kvorum_saga_core::{
     SagaChange, SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key,
     expires_ms, id_from_key, open_key, task_definition, transition_reads, transition_writes,
-};
-use kvorum_types::codec::keyspace::{
-    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row,
-    saga_row_range,
 };
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite, codec};
 

@@ -10,6 +10,7 @@ use crate::cached::Payloads;
 use crate::definition_cache::DefinitionCache;
 use crate::wire::{record_to_proto, view_to_proto};
 use kvorum_client::Client;
+use kvorum_definitions::saga::keys::{SAGA_HISTORY, SAGA_PAYLOAD, saga_row_range};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_process_driver::EngineClock;
 use kvorum_protocol::v1;
@@ -18,7 +19,6 @@ use kvorum_saga_core::{
     Definition, SagaState, TaskStatus, check_name, closed_key, decode_history, history_key,
     open_key, payload_step,
 };
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp};
 
 /// The maximum number of history rows that are read for a page. Each row can contain several entries.
@@ -109,7 +109,7 @@ impl SagaReader<'_> {
     pub async fn history(&self, id: &str, from: u64) -> Result<v1::SagaHistoryEntries> {
         let (as_of, _, definition) = self.find(id, ReadAt::Latest).await?;
         let at = ReadAt::Snapshot(as_of);
-        let whole = keyspace::saga_row_range(id, keyspace::SAGA_HISTORY);
+        let whole = saga_row_range(id, SAGA_HISTORY);
 
         // A row can contain several entries. Find the row that contains the entry `from`.
         let mut start = whole.start.clone();
@@ -166,7 +166,7 @@ pub(super) async fn read_payloads(
     as_of: Timestamp,
     timeout: Duration,
 ) -> Result<Payloads> {
-    let range = keyspace::saga_row_range(id, keyspace::SAGA_PAYLOAD);
+    let range = saga_row_range(id, SAGA_PAYLOAD);
     let mut payloads = Payloads::default();
     let stored = match state.payload_bytes() {
         0 => Vec::new(),

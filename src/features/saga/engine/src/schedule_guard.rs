@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
+use kvorum_definitions::saga::keys::{SAGA_SCHEDULE, saga_row, saga_row_range};
 use kvorum_saga_core::Schedule;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The schedule that a request may change.
@@ -19,7 +19,7 @@ pub struct ScheduleGuard {
 impl ScheduleGuard {
     /// Returns the place for a request that may change the schedule `name` only if it is missing or starts `saga`.
     pub fn place(name: &str, saga: &str) -> Bytes {
-        keyspace::saga_row(name, keyspace::SAGA_SCHEDULE, saga.as_bytes())
+        saga_row(name, SAGA_SCHEDULE, saga.as_bytes())
     }
 
     /// With a place that doesn't come from [`place`](Self::place), the request may change any schedule.
@@ -39,7 +39,7 @@ impl ScheduleGuard {
     }
 
     fn allows(&self, name: &str, saga: &str) -> bool {
-        let guarded = keyspace::saga_row_range(name, keyspace::SAGA_SCHEDULE);
+        let guarded = saga_row_range(name, SAGA_SCHEDULE);
         !guarded.contains(&self.place) || self.place == Self::place(name, saga)
     }
 }
@@ -47,6 +47,7 @@ impl ScheduleGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_definitions::saga::keys::SAGA_OPEN;
 
     #[test]
     fn a_guarded_request_changes_only_the_schedule_that_was_checked() {
@@ -54,7 +55,7 @@ mod tests {
         assert!(guard.allows("nightly", "shop"));
         assert!(!guard.allows("nightly", "bank") && !guard.allows("nightly", "shop2"));
 
-        let of_client = keyspace::saga_row("nightly", keyspace::SAGA_OPEN, &[]);
+        let of_client = saga_row("nightly", SAGA_OPEN, &[]);
         assert!(ScheduleGuard::new(of_client).allows("nightly", "bank"));
     }
 }

@@ -15,18 +15,18 @@ use tokio::time::{Duration, Instant};
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use crate::schedule_guard::ScheduleGuard;
 use crate::wire::{schedule_to_proto, scheduled_start};
+use kvorum_definitions::saga::keys::{SAGA_SCHEDULE, saga_row};
 use kvorum_memory::ComputeLimiter;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_saga_core::limits;
 use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, check_name};
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn key_of(name: &str) -> Bytes {
-    keyspace::saga_row(name, keyspace::SAGA_SCHEDULE, &[])
+    saga_row(name, SAGA_SCHEDULE, &[])
 }
 
 fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {

@@ -32,7 +32,7 @@ use kvorum_saga_core::{
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key,
     lease_key, open_key, start, start_writes,
 };
-use kvorum_types::bugs::{self, Bug};
+use kvorum_types::bugs;
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite};
 
@@ -141,7 +141,7 @@ async fn add_step(
         Err(_) if token.task.kind == TaskKind::Compensation => Bytes::new(),
         Err(error) => return Err(error),
     };
-    if !bugs::on(Bug::SagaTxnWithoutLease) {
+    if !bugs::on(crate::injected_bugs::TXN_WITHOUT_LEASE) {
         let held = v1::SagaLeaseCheck {
             token: step.token,
             at_ts: start_ts.0,

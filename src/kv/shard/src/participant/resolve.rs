@@ -7,7 +7,7 @@
 //! | The transaction | The proof |
 //! | --- | --- |
 //! | was committed, and has written keys | the new versions, which contain the transaction's id |
-//! | was committed, but the prepare has only read keys, or has written index entries | a row that records the commit |
+//! | was committed, but the prepare has only read keys, or has written checkpointed rows | a row that records the commit |
 //! | was aborted | a row that records the abort |
 //!
 //! A late prepare looks for the proof only at its own keys: for a version at its first written key, and for a row at
@@ -27,8 +27,8 @@ use super::record::{self, TxnRow};
 use super::{deletion, lock};
 use crate::context::CommandContext;
 use crate::entry_rows::StagedVersion;
-use kvorum_rows::mvcc;
 use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec::keyspace;
 use kvorum_types::{
     AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits,
 };
@@ -137,12 +137,12 @@ fn release_committed(
                 None => context.deletion_bytes += context.written_bytes() - bytes_before,
             }
 
-            // A late prepare normally recognises the commit by a version with the transaction's id. For index entries,
-            // this id can't be found any more once the version has been replaced. So record the commit explicitly: at
+            // A late prepare normally recognises the commit by a version with the transaction's id. For checkpointed
+            // rows, this id can't be found any more once the version has been replaced. So record the commit explicitly: at
             // the first lock of each prepare, which is the one that lists the others, and at the first write here.
             let is_first_of_prepare = held.others.is_some();
             let is_first_write = !released.wrote;
-            if mvcc::is_index_entry(&held.key) && (is_first_of_prepare || is_first_write) {
+            if keyspace::is_checkpointed(&held.key) && (is_first_of_prepare || is_first_write) {
                 record_commit(context, &held.key, commit_ts)?;
             }
             released.wrote = true;

@@ -1,7 +1,7 @@
 //! Chooses the key at which a shard is split.
 //!
-//! Keys that are usually written together form a *group*: tuples with the same first elements, or the rows of an index
-//! version. A split keeps the largest groups together that still allow a useful result:
+//! Keys that are usually written together form a *group*: tuples with the same first elements, or the rows of a derived
+//! dataset. A split keeps the largest groups together that still allow a useful result:
 //!
 //! ```text
 //! ("ann", 1) ("ann", 2) | ("bob", 1) ("bob", 2) ("bob", 3) ("bob", 4)      split at ("bob",), not in the middle
@@ -47,9 +47,9 @@ pub const MAX_CROSSING_PERCENT: u64 = 5;
 /// Which keys a split keeps together.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grouping {
-    /// Tuples that agree in this number of leading elements, and the rows of an index version.
+    /// Tuples that agree in this number of leading elements, and the rows of a dataset.
     Depth(usize),
-    /// Only the keys that must never be separated: the system rows, and the rows of a partition of sagas.
+    /// Only the keys that must never be separated: the system rows, and the rows of a partition.
     Minimal,
 }
 
@@ -232,7 +232,7 @@ pub fn next_key_of_txn(operation: &Operation) -> Option<Bytes> {
 /// Returns a key that divides the work of the sampled requests in `range`. Returns `None` if no split would help, because
 /// most requests use the same key, or too many would need two-phase commit.
 ///
-/// Never divides an index version, because an index in a single shard is updated without locks.
+/// Never divides a dataset, because a dataset in a single shard is updated without locks.
 pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes> {
     let spans: Vec<KeyRange> = sample
         .iter()
@@ -261,7 +261,7 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         let best = starts
             .iter()
             .filter_map(|key| group_start(key, grouping))
-            .filter(|at| *at > range.start && !keyspace::is_inside_index(at))
+            .filter(|at| *at > range.start && !keyspace::is_inside_dataset(at))
             .filter_map(|at| Some((remaining_work(&at)?, at)))
             .min();
         if let Some((work, at)) = best
@@ -283,10 +283,9 @@ fn group(key: &Bytes, grouping: Grouping) -> KeyRange {
     let prefix = |length: usize| KeyRange::prefix(key.slice(..length.min(key.len())));
     let group = match (key.first().copied(), grouping) {
         (Some(keyspace::SYSTEM), _) => Some(prefix(1)),
-        (Some(keyspace::SAGA), _) => keyspace::split_key_before(key).map(KeyRange::prefix),
-        // The last byte of the header is the kind of the row.
-        (Some(keyspace::INDEX), Grouping::Depth(_)) => {
-            Some(prefix(keyspace::INDEX_HEADER_BYTES - 1))
+        (Some(keyspace::PARTITIONED), _) => keyspace::split_key_before(key).map(KeyRange::prefix),
+        (Some(keyspace::DERIVED), Grouping::Depth(_)) => {
+            Some(prefix(keyspace::DATASET_PREFIX_BYTES))
         }
         (Some(keyspace::USER), Grouping::Depth(depth)) => tuple_group(key, depth),
         _ => None,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{parts, request_span, split_key_for_load, split_key_for_size};
 use kvorum_rows::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_rows::mvcc::{self, Version};
-use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, index_prefix, user_key};
+use kvorum_types::codec::keyspace::{self, CHECKPOINTED_KIND, user_key};
 use kvorum_types::tuple::{self, Element};
 use kvorum_types::{
     Direction, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart, key_after,
@@ -84,10 +84,14 @@ fn user(n: usize) -> Bytes {
     user_key(format!("{n:06}").as_bytes())
 }
 
-fn index_row(version: u32, n: u8) -> Bytes {
-    let mut key = index_prefix(1, version, INDEX_ENTRY);
-    key.extend_from_slice(&[n]);
-    key.freeze()
+fn dataset_key(dataset: u8, rest: &[u8]) -> Bytes {
+    [&[keyspace::DERIVED][..], &[dataset; 12], rest]
+        .concat()
+        .into()
+}
+
+fn derived_row(dataset: u8, n: u8) -> Bytes {
+    dataset_key(dataset, &[CHECKPOINTED_KIND, n])
 }
 
 #[test]
@@ -217,23 +221,23 @@ fn the_span_of_a_transaction_includes_its_reads_and_ranges() {
 }
 
 #[test]
-fn an_index_version_is_divided_only_if_it_has_most_of_the_data() {
-    let two_versions = |first: u8| {
-        let checkpoint = index_prefix(1, 2, keyspace::INDEX_CHECKPOINT).freeze();
+fn a_dataset_is_divided_only_if_it_has_most_of_the_data() {
+    let two_datasets = |first: u8| {
+        let checkpoint = dataset_key(2, &[0]);
         middle(
             (0..10)
-                .map(|n| (index_row(1 + u32::from(n >= first), n), 1_000))
+                .map(|n| (derived_row(1 + u8::from(n >= first), n), 1_000))
                 .chain([(checkpoint, 1)]),
         )
     };
+    assert_eq!(two_datasets(7), Some(dataset_key(2, &[])));
+    assert_eq!(two_datasets(9), Some(derived_row(1, 5)));
+    assert_eq!(two_datasets(0), Some(derived_row(2, 5)));
     assert_eq!(
-        two_versions(7),
-        Some(keyspace::index_version_range(1, 2).start)
-    );
-    assert_eq!(two_versions(9), Some(index_row(1, 5)));
-    assert_eq!(two_versions(0), Some(index_row(2, 5)));
-    assert_eq!(
-        middle_of_sample((0..10).map(|n| index_row(1, n)).collect(), &KeyRange::all()),
+        middle_of_sample(
+            (0..10).map(|n| derived_row(1, n)).collect(),
+            &KeyRange::all()
+        ),
         None
     );
 }

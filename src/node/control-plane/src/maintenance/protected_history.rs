@@ -154,7 +154,7 @@ async fn history_after(multiraft: &MultiRaft, ts: Timestamp) -> Result<HistorySi
             largest_changelog_bytes = largest_changelog_bytes.max(changelog_bytes);
 
             for (shard, change_bytes) in changelogs {
-                // Also measure the old versions, because indexes and sagas have no changelog.
+                // Also measure the old versions, because some keyspaces have no changelog.
                 let rows = shard_history::between(shard, ts, Timestamp::MAX);
                 let version_bytes = group.engine().approximate_bytes(Family::History, &rows);
                 let size_bytes = histories.entry(shard).or_default();

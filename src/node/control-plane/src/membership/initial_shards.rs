@@ -5,8 +5,8 @@
 //! ```text
 //! shard 0     system records
 //! shards 1-3  user keys, split at "h" and "p"
-//! shard 4     index entries
-//! shards 5-7  sagas
+//! shard 4     derived rows
+//! shards 5-7  partitions
 //! ```
 
 use bytes::Bytes;
@@ -80,7 +80,7 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
 
 /// Returns the shards of a new cluster, in key order. Without `split_keys`, a single shard contains
 /// everything. Otherwise, the user keys are split at `split_keys`, and there are separate shards for system
-/// records, for index entries and for sagas. The number of saga shards is the number of nodes, but at most
+/// records, for derived rows and for partitions. The partitions get one shard for each node, but at most
 /// the number of shards for user keys. The last shard has no upper bound.
 ///
 /// Replicas are assigned to the nodes in turn. This also distributes the leaders, because the first replica
@@ -94,10 +94,10 @@ pub fn initial_shards(
     if !split_keys.is_empty() {
         starts.push(Bytes::from_static(&[keyspace::USER]));
         starts.extend(split_keys.iter().map(|key| keyspace::user_key(key)));
-        starts.push(keyspace::index_range().start);
+        starts.push(keyspace::derived_range().start);
         let user_shards = split_keys.len() + 1;
-        let saga_shards = nodes.len().min(user_shards);
-        starts.extend(keyspace::saga_shard_starts(saga_shards));
+        let partition_shards = nodes.len().min(user_shards);
+        starts.extend(keyspace::partition_shard_starts(partition_shards));
     }
 
     let shard = |index: usize| {
@@ -161,11 +161,18 @@ mod tests {
                 .windows(2)
                 .all(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
         );
-        assert_eq!(shards[8].range.end, Some(keyspace::index_range().start));
-        assert_eq!(shards[9].range.end, Some(keyspace::saga_range().start));
+        assert_eq!(shards[8].range.end, Some(keyspace::derived_range().start));
+        assert_eq!(
+            shards[9].range.end,
+            Some(keyspace::partitioned_range().start)
+        );
         assert_eq!(shards[12].range.end, None);
         let two = initial_shards(&keys(&["m"]), &nodes, 3);
-        assert_eq!(two.len(), 6, "at most as many saga shards as user shards");
+        assert_eq!(
+            two.len(),
+            6,
+            "at most as many shards for partitions as for user keys"
+        );
         for (first, _) in nodes {
             assert!(
                 shards

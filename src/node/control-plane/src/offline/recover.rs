@@ -22,9 +22,7 @@ use super::directory::store_options;
 use super::survivors::SurvivingData;
 use crate::identity::{self, Identity, Membership};
 use crate::placement::PlacementRecord;
-use kvorum_definitions::index::{
-    CatalogueEntry, IndexDefinition, IndexKind, recovery_marker_key, unique_constraint,
-};
+use kvorum_definitions::records;
 use kvorum_member::measurements::now_unix_ms;
 use kvorum_member::requests::consumers;
 use kvorum_multiraft::{DiskSegments, SegmentLog};
@@ -35,8 +33,8 @@ use kvorum_rows::mvcc::{self, Version};
 use kvorum_shard::{ShardState, WriteConstraints};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterId, ConstraintStage, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId,
-    StoreId, Timestamp, WriteConstraint,
+    ClusterId, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId,
+    Timestamp, WriteConstraint,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -117,7 +115,7 @@ impl SurvivingData {
         Ok(cluster_id)
     }
 
-    /// Copies the rows to `store`. Returns the constraints of the unique indexes, which must apply from the first write on.
+    /// Copies the rows to `store`. Returns the write constraints that must apply from the first write on.
     fn copy_rows(
         &self,
         store: &dyn Engine,
@@ -130,24 +128,18 @@ impl SurvivingData {
         let empty = nothing.view();
         let mut rows = Overlay::new(&*empty);
 
-        // The rows of indexes are not copied. Their shards may have survived in a newer or older state than the shards with
-        // the indexed keys, so the new cluster builds each index again.
-        let copied_ranges = [
-            keyspace::system_range(),
-            keyspace::user_range(&KeyRange::all()),
-            keyspace::saga_range(),
-        ];
-        for range in copied_ranges {
+        // Derived rows are not copied. Their shards may have survived in a newer or older state than the shards with the
+        // user keys, so the new cluster builds them again.
+        for range in std::iter::once(keyspace::system_range()).chain(keyspace::data_ranges()) {
             self.visit_rows(&range, |key, version| {
-                // Applications already rely on a unique index, so no write may add a duplicate while it is built again.
-                // The constraint makes writers check the index. The marker, an empty row, tells this check to refuse
-                // keys that the new build has not scanned yet.
-                if let Some(index) = recovered_unique_index(&key, &version)? {
-                    let marker = recovery_marker_key(index.version_id());
-                    write_version(&mut rows, &marker, &version, Bytes::new())?;
-                    constraints.push(unique_constraint(&index, ConstraintStage::Announced));
+                let Some(value) = &version.value else {
+                    return Ok(ControlFlow::Continue(()));
+                };
+                if let Some(recovered) = records::recovered_constraint(&key, value)? {
+                    write_version(&mut rows, &recovered.marker, &version, Bytes::new())?;
+                    constraints.push(recovered.constraint);
                 }
-                if let Some(value) = recovered_value(&key, &version, cluster)? {
+                if let Some(value) = recovered_value(&key, value, cluster)? {
                     write_version(&mut rows, &key, &version, value)?;
                 }
 
@@ -279,33 +271,8 @@ fn prepare(target: &Path) -> std::io::Result<File> {
     Ok(unfinished)
 }
 
-/// If a row is the record of a unique index that is in use, returns the definition with which the new cluster builds it
-/// again. An index is *in use* if it was active, or was already being rebuilt.
-fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexDefinition>> {
-    if !keyspace::index_records().contains(key) {
-        return Ok(None);
-    }
-    let Some(value) = &version.value else {
-        return Ok(None);
-    };
-    let old: CatalogueEntry = codec::decode(value, "an index")?;
-    let Some(new) = old.recovered()?.filter(CatalogueEntry::is_in_use) else {
-        return Ok(None);
-    };
-    let Some(building) = new.building else {
-        return Ok(None);
-    };
-    if building.spec.kind != IndexKind::Unique {
-        return Ok(None);
-    }
-    IndexDefinition::new(new.id, building.number, building.spec).map(Some)
-}
-
 /// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.
-fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<Option<Bytes>> {
-    let Some(value) = &version.value else {
-        return Ok(None);
-    };
+fn recovered_value(key: &[u8], value: &Bytes, cluster: ClusterId) -> Result<Option<Bytes>> {
     if key.first() != Some(&keyspace::SYSTEM) {
         return Ok(Some(value.clone()));
     }
@@ -313,10 +280,6 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
     // These system records are adapted to the new cluster.
     if keyspace::consumers().contains(key) {
         return consumers::recovered_record(value, cluster).map(Some);
-    }
-    if keyspace::index_records().contains(key) {
-        let old: CatalogueEntry = codec::decode(value, "an index")?;
-        return Ok(old.recovered()?.map(|new| codec::encode(&new).into()));
     }
     if key == keyspace::PLACEMENT {
         let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;
@@ -330,14 +293,9 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
     // These are kept as they are.
     let is_kept = key == keyspace::SPLIT_COUNTER
         || key == keyspace::CLUSTER_VERSION
-        || key.starts_with(keyspace::RESTORE_PROGRESS)
-        || keyspace::attachments().contains(key)
-        || keyspace::backed_up_records()
-            .iter()
-            .any(|range| range.contains(key));
+        || key.starts_with(keyspace::RESTORE_PROGRESS);
     if is_kept {
-        Ok(Some(value.clone()))
-    } else {
-        Ok(None)
+        return Ok(Some(value.clone()));
     }
+    records::recovered_value(key, value)
 }

@@ -48,12 +48,7 @@ impl RequestAuthorizer<'_> {
             Request::Backup(request) => self.backup(request.what.as_ref()),
             Request::Timestamp(_) | Request::Empty(_) => self.any_grant(),
             // A feature authorises its own requests, so these get here only if no feature has claimed them.
-            Request::IndexCatalogue(_)
-            | Request::IndexVersion(_)
-            | Request::SagaCatalogue(_)
-            | Request::Saga(_)
-            | Request::Lease(_)
-            | Request::Feature(_) => self.unrestricted(),
+            kvorum_protocol::feature_request!() => self.unrestricted(),
         }
     }
 
@@ -82,7 +77,7 @@ impl RequestAuthorizer<'_> {
         self.require(is_allowed, Admin, || "the cluster".into())
     }
 
-    /// Requires a grant for one object, such as a consumer or an index.
+    /// Requires a grant for one object, such as a consumer.
     pub fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
         let is_allowed = self.user.permissions.allows(level, scope, name);
         let describe = || format!("the {} {}", scope.name(), printable(name.as_bytes()));

@@ -28,7 +28,7 @@ pub fn unix_now_s() -> u64 {
 #[derive(Clone, Copy)]
 pub struct TokenLifetime {
     pub seconds: u32,
-    /// Whether each use of the token restarts this time, as in etcd.
+    /// Whether each use of the token restarts this time.
     pub renew_on_use: bool,
 }
 

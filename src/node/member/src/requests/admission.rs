@@ -10,7 +10,7 @@
 //! request for a lock. Its duration says nothing about the node's speed, so only a long wait for a lock is logged as slow. In
 //! contrast, `WaitTimes` records where any request has spent its time.
 //!
-//! A *feature* is a layer on top of transactions, such as indexes or sagas, which checks the permissions for its own requests.
+//! A *feature* is a layer on top of transactions, which checks the permissions for its own requests.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -233,7 +233,7 @@ impl RequestAdmission {
 
         // A commit can also contain operations and writes for features, which these check themselves.
         if let Request::Commit(commit) = request
-            && (kvorum_protocol::feature::has_operations(commit) || has_leased_put(commit))
+            && kvorum_protocol::feature::is_in_commit(commit)
         {
             for feature in features.all() {
                 feature.authorize_commit(check, commit).await?;
@@ -371,11 +371,6 @@ fn reset_sink(request: &Request) -> Option<&str> {
         return Some(&open.name);
     }
     None
-}
-
-fn has_leased_put(commit: &v1::CommitRequest) -> bool {
-    let is_leased = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
-    commit.writes.iter().any(is_leased)
 }
 
 fn lists_consumers(request: &Request) -> bool {

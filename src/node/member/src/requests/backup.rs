@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::internal_rows::{InternalRows, first_part};
 use kvorum_access::{AccessRules, TokenKey};
+use kvorum_definitions::records::backed_up_records;
 use kvorum_protocol::convert::{backup_row, printable};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::{v1, validate};
@@ -262,14 +263,12 @@ pub fn row(key: Bytes, record: Record) -> Result<v1::BackupRow> {
     Ok(backup_row(key, Record { value, ..record }))
 }
 
-/// Returns the ranges that backups may read. Restores may write all of them, except for the records of indexes.
+/// Returns the ranges that backups may read.
 fn accessible_ranges() -> impl Iterator<Item = KeyRange> {
-    let others = [
-        keyspace::user_range(&KeyRange::all()),
-        keyspace::saga_range(),
-        KeyRange::prefix(keyspace::RESTORE_PROGRESS),
-    ];
-    keyspace::backed_up_records().into_iter().chain(others)
+    backed_up_records()
+        .into_iter()
+        .chain(keyspace::data_ranges())
+        .chain([KeyRange::prefix(keyspace::RESTORE_PROGRESS)])
 }
 
 fn not_in_backups(key: &[u8]) -> Error {

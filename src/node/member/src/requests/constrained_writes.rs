@@ -1,7 +1,7 @@
 //! Executes puts, additions and batches on constrained keys as transactions, exactly once (rule R8 in
 //! docs/architecture/rules.md).
 //!
-//! A key is *constrained* if a feature must check its new values, for example for a unique index. A *command*, which is
+//! A key is *constrained* if a feature must check its new values, for example for uniqueness. A *command*, which is
 //! a write within one shard, can't make this check. So the shard writes nothing, and only records a timestamp as the
 //! command's outcome. This module then makes the same writes in a transaction that starts at that timestamp. After a
 //! conflict, both steps are repeated:

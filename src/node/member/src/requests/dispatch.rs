@@ -7,7 +7,7 @@
 //! | a get or a scan | `reads` | [`ReplicaReader`] |
 //! | a commit | `commits` | [`txn_driver::commit`](crate::txn_driver::commit) |
 //! | a page of changes | `changes` | [`Replica::changes`] |
-//! | a request for an index, a saga or a lease | this module | its [`Feature`](super::feature::Feature) |
+//! | a request for a feature | this module | its [`Feature`](super::feature::Feature) |
 //!
 //! Nothing is forwarded from here. If this node can't serve a key, the client gets `Moved`, and tries another node.
 
@@ -131,13 +131,13 @@ impl Dispatcher {
             ValidatedRequest::Commit {
                 id,
                 part,
-                sagas: feature_operations,
+                operations,
             } => {
                 let commit = TxnCommit { id, part };
-                if feature_operations.is_empty() {
+                if operations.is_empty() {
                     Box::pin(self.commit(commit, TxnCommit::normalise, deadline))
                 } else {
-                    Box::pin(self.commit_with_features(commit, feature_operations, deadline))
+                    Box::pin(self.commit_with_features(commit, operations, deadline))
                 }
             }
             ValidatedRequest::ChangesPage(query) => {

@@ -332,14 +332,6 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
                 visit(value(&mut row.record));
             }
         }
-        Reply::IndexVersion(reply) => {
-            // A stream keeps the rest of such a page while it waits for its client.
-            if let Some(v1::index_version_reply::What::DeadLetters(page)) = &mut reply.what {
-                for letter in &mut page.letters {
-                    visit(Some(&mut letter.key));
-                }
-            }
-        }
         Reply::ChangesPage(page) => {
             let transactions = page.transactions.iter_mut();
             for change in transactions.flat_map(|transaction| &mut transaction.changes) {
@@ -353,7 +345,7 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
                 }
             }
         }
-        _ => {}
+        other => feature::visit_kept_keys(other, |key| visit(Some(key))),
     }
 }
 

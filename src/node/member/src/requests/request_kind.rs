@@ -11,10 +11,17 @@ use kvorum_protocol::v1::{backup_request, consumer_request, protection_request};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind};
 
+/// The kind of a request. Its name appears in metrics, traces and logs.
+#[derive(Clone, Copy)]
+pub enum RequestKind {
+    Store(StoreRequest),
+    /// A position in [`feature::WITH_MESSAGES`].
+    Feature(usize),
+}
+
 kvorum_types::named_enum! {
-    /// The names appear in metrics, traces and logs.
     #[derive(Clone, Copy)]
-    pub enum RequestKind {
+    pub enum StoreRequest {
         // Any request that only waits, whatever its type; see `is_wait`.
         Wait = "wait",
         Put = "put",
@@ -28,10 +35,7 @@ kvorum_types::named_enum! {
         Commit = "commit",
         Changes = "changes",
         Consumer = "consumer",
-        Index = "index",
-        Saga = "saga",
         Backup = "backup",
-        Lease = "lease",
         Timestamp = "timestamp",
         Empty = "empty",
     }
@@ -42,11 +46,27 @@ struct KindMetrics {
     durations: metrics::Histogram,
 }
 
+const KINDS: usize = StoreRequest::ALL.len() + feature::WITH_MESSAGES.len();
+
 /// The metrics of each kind. Looking them up for each request would be too slow.
-static METRICS: [OnceLock<KindMetrics>; RequestKind::ALL.len()] =
-    [const { OnceLock::new() }; RequestKind::ALL.len()];
+static METRICS: [OnceLock<KindMetrics>; KINDS] = [const { OnceLock::new() }; KINDS];
 
 impl RequestKind {
+    pub fn all() -> impl Iterator<Item = Self> {
+        let features = (0..feature::WITH_MESSAGES.len()).map(Self::Feature);
+        StoreRequest::ALL
+            .map(Self::Store)
+            .into_iter()
+            .chain(features)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Store(kind) => kind.name(),
+            Self::Feature(position) => feature::WITH_MESSAGES[position],
+        }
+    }
+
     /// Returns all outcomes that [`record`](Self::record) counts.
     pub fn outcomes() -> impl Iterator<Item = &'static str> {
         ErrorKind::ALL
@@ -56,27 +76,34 @@ impl RequestKind {
     }
 
     pub fn of(request: &Request) -> Self {
-        match request {
-            _ if is_wait(request) => Self::Wait,
-            Request::Put(_) => Self::Put,
-            Request::Get(_) => Self::Get,
-            Request::GetMany(_) => Self::GetMany,
-            Request::Delete(_) => Self::Delete,
-            Request::CompareAndSwap(_) => Self::CompareAndSwap,
-            Request::Add(_) => Self::Add,
-            Request::Batch(_) => Self::Batch,
-            Request::ScanPage(_) => Self::Scan,
-            Request::Commit(_) => Self::Commit,
-            Request::ChangesPage(_) => Self::Changes,
-            Request::Consumer(_) => Self::Consumer,
-            Request::Backup(_) => Self::Backup,
-            Request::Timestamp(_) => Self::Timestamp,
-            Request::Empty(_) => Self::Empty,
-            Request::IndexCatalogue(_) | Request::IndexVersion(_) => Self::Index,
-            Request::Lease(_) => Self::Lease,
-            Request::SagaCatalogue(_) | Request::Saga(_) => Self::Saga,
-            // `is_wait` has already matched these. A feature's request is opaque here, so it is assumed to wait.
-            Request::Lock(_) | Request::Feature(_) => Self::Wait,
+        Self::Store(match request {
+            _ if is_wait(request) => StoreRequest::Wait,
+            Request::Put(_) => StoreRequest::Put,
+            Request::Get(_) => StoreRequest::Get,
+            Request::GetMany(_) => StoreRequest::GetMany,
+            Request::Delete(_) => StoreRequest::Delete,
+            Request::CompareAndSwap(_) => StoreRequest::CompareAndSwap,
+            Request::Add(_) => StoreRequest::Add,
+            Request::Batch(_) => StoreRequest::Batch,
+            Request::ScanPage(_) => StoreRequest::Scan,
+            Request::Commit(_) => StoreRequest::Commit,
+            Request::ChangesPage(_) => StoreRequest::Changes,
+            Request::Consumer(_) => StoreRequest::Consumer,
+            Request::Backup(_) => StoreRequest::Backup,
+            Request::Timestamp(_) => StoreRequest::Timestamp,
+            Request::Empty(_) => StoreRequest::Empty,
+            Request::Lock(_) => StoreRequest::Wait,
+            kvorum_protocol::feature_request!() => return Self::of_feature(request),
+        })
+    }
+
+    fn of_feature(request: &Request) -> Self {
+        let name = feature::of_request(request);
+        let mut names = feature::WITH_MESSAGES.into_iter();
+        match names.position(|other| Some(other) == name) {
+            Some(position) => Self::Feature(position),
+            // An opaque request is assumed to wait.
+            None => Self::Store(StoreRequest::Wait),
         }
     }
 
@@ -88,10 +115,14 @@ impl RequestKind {
             successes: requests("ok"),
             durations: metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind),
         };
+        let position = match self {
+            Self::Store(kind) => kind as usize,
+            Self::Feature(position) => StoreRequest::ALL.len() + position,
+        };
         let KindMetrics {
             successes,
             durations,
-        } = METRICS[self as usize].get_or_init(create);
+        } = METRICS[position].get_or_init(create);
 
         match error {
             Some(error) if error.overloaded => requests("overloaded").increment(1),
@@ -135,13 +166,8 @@ pub fn is_write(request: &Request) -> bool {
         | Request::Empty(_)
         | Request::ChangesPage(_)
         | Request::Consumer(_)
-        | Request::IndexCatalogue(_)
-        | Request::IndexVersion(_)
-        | Request::SagaCatalogue(_)
-        | Request::Saga(_)
         | Request::Backup(_)
-        | Request::Lease(_)
-        | Request::Feature(_)
+        | kvorum_protocol::feature_request!()
         | Request::Lock(_) => false,
     }
 }

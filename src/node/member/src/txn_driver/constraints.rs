@@ -1,4 +1,4 @@
-//! Lets features check the new values in constrained ranges, for example for a unique index.
+//! Lets features check the new values in constrained ranges, for example for uniqueness.
 //!
 //! A *rule* is the key of a feature's record that describes such a check. Each shard knows the rules for its keys
 //! ([`WriteConstraints`]). Before a commit begins, the feature of each rule adds reads and writes to it, or rejects it.

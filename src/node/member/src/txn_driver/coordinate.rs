@@ -55,7 +55,7 @@ pub async fn commit(
 ) -> Result<Timestamp> {
     let deadlines = CommitDeadlines::until(deadline);
 
-    // Features add reads and writes for constrained keys, such as those with a unique index.
+    // Features add reads and writes for constrained keys.
     let rules = constraints::rules_for(router, &commit, deadlines.give_up).await?;
     if !rules.is_empty() {
         let checked = constraints::check_and_confirm(router, commit, &rules, deadlines.give_up);
@@ -65,7 +65,7 @@ pub async fn commit(
     commit_checked(router, commit, deadlines).await
 }
 
-/// Like [`commit`], for a single command, such as a put, whose keys have a constraint, such as a unique index. The node
+/// Like [`commit`], for a single command, such as a put, whose keys have a write constraint. The node
 /// turns such a command into a transaction, so that the constraint's reads and writes can be added to it.
 ///
 /// There are two differences. The transaction needn't be normalised, as long as its writes are sorted. And constraints

@@ -99,7 +99,7 @@ impl LogPositions {
         let limits = SpareLimits::new(acknowledged.mean_bytes);
         let applied_index = self.applied.borrow().index;
         // Don't hold entries back if readers on followers have just needed one, because they will probably need the next
-        // ones, too. While a secondary index reads the changelog, only every second entry is needed. So "just" means
+        // ones, too. While a feature derives rows from the changelog, only every second entry is needed. So "just" means
         // either of the last two applied entries.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
 

@@ -1,4 +1,4 @@
-//! Reports written keys to other parts of the node, such as the saga engine.
+//! Reports written keys to other parts of the node, such as its features.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

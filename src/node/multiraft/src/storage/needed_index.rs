@@ -10,7 +10,7 @@
 //! system keys                                       yes
 //! nothing, because Raft itself has written it       yes
 //! locks, or the keys of users                       only if a follower has recently asked for a read index
-//! the rows of sagas, workflows or indexes           no: they have no changelog, and therefore no subscribers
+//! derived or partitioned rows                       no: they have no changelog, and therefore no subscribers
 //! ```
 //!
 //! A *read index* is the position up to which a follower must apply the log before it serves a read. A follower with

@@ -25,10 +25,12 @@ kvorum_types::named_enum! {
         /// Work on whole replicas, such as checksums.
         Maintenance = "maintenance",
         Access = "access rules",
-        Etcd = "etcd",
-        /// Reads of indexes, which can wait until an index is up to date.
-        IndexQueries = "index queries",
-        IndexUpdates = "index updates",
+        /// Calls of features that fit neither of the next two classes.
+        Features = "features",
+        /// Reads for clients, which can wait until a feature's rows are up to date.
+        FeatureReads = "reads of features",
+        /// The background work of features.
+        FeatureUpdates = "updates of features",
     }
 }
 

@@ -15,11 +15,12 @@ use kvorum_member::measurements::{INTERVAL_MS, now_unix_ms};
 use kvorum_member::{Feature, FeatureContext};
 use kvorum_multiraft::{Group, Role};
 use kvorum_platform::{AlignedTimer, usage};
-use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
+use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass};
 use kvorum_types::Result;
 
 /// Every node can answer.
-pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallKind::Sample);
+pub const CALL: PeerCall<SampleRequest, NodeSample> =
+    PeerCall::of_feature(30, "Sample", PeerCallClass::Maintenance);
 
 kvorum_replica::peer_calls!(CALL);
 

@@ -17,13 +17,14 @@ use tokio::sync::Semaphore;
 use kvorum_etcd::ListListener;
 use kvorum_member::FeatureContext;
 use kvorum_platform::task;
-use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_replica::peer_call::{PeerCall, PeerCallClass};
 use kvorum_types::Result;
 
 /// The prefix of a list, and its revision.
 type AnnouncedList = (Bytes, i64);
 
-pub const CALL: PeerCall<AnnouncedList, ()> = PeerCall::new(CallKind::EtcdList);
+pub const CALL: PeerCall<AnnouncedList, ()> =
+    PeerCall::of_feature(45, "EtcdList", PeerCallClass::Features);
 
 kvorum_replica::peer_calls!(CALL);
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use crate::EtcdSettings;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord, EtcdTxnLocks, ListListener, MemberAlarm};
 use kvorum_gateway::{CallRoute, GatewayNode, PortSettings};
@@ -52,16 +53,14 @@ pub fn serve(
         keep_alive: PING_INTERVAL,
         ..settings.clone()
     };
-    let host = Arc::new(EtcdHost { core: core.clone() });
+    let etcd: EtcdSettings = config.settings();
+    let host = Arc::new(EtcdHost {
+        core: core.clone(),
+        settings: etcd.clone(),
+    });
     // As in etcd, this needs no credentials: a client checks the health of a connection before it logs in.
     let health = kvorum_grpc::health(gateway.clone(), CallRoute::PUBLIC, &[]);
-    let port = EtcdPort::new(
-        gateway.clone(),
-        host,
-        config.etcd_prefix.clone(),
-        config.etcd_cors.clone(),
-        health,
-    );
+    let port = EtcdPort::new(gateway.clone(), host, etcd.prefix, etcd.cors, health);
     kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
 }
 
@@ -100,6 +99,7 @@ impl EtcdTxnLocks for HostTxnLocks {
 }
 
 struct EtcdHost {
+    settings: EtcdSettings,
     core: Arc<NodeLifecycle>,
 }
 
@@ -154,9 +154,8 @@ impl EtcdNode for EtcdHost {
     }
 
     fn exceeds_quota(&self) -> bool {
-        self.core
-            .config
-            .etcd_quota_bytes
+        self.settings
+            .quota_bytes
             .is_some_and(|quota| self.core.status().store_bytes > quota)
     }
 
@@ -182,9 +181,8 @@ impl EtcdNode for EtcdHost {
 
     fn progress_interval(&self) -> Duration {
         // A longer time could overflow an `Instant`.
-        self.core
-            .config
-            .etcd_progress_interval
+        self.settings
+            .progress_interval
             .min(Duration::from_secs(u32::MAX.into()))
     }
 

@@ -15,13 +15,15 @@ use kvorum_etcd::{EtcdRecord, MemberAlarm};
 use kvorum_member::member::Member;
 use kvorum_member::{Feature, FeatureContext};
 use kvorum_pacing::Backoff;
-use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
-use kvorum_types::codec::keyspace;
+use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+/// The key of the record, in the system keyspace.
+const RECORD_KEY: &[u8] = b"\x00etcd";
 
 /// Returns the record before the call, and a new timestamp.
 pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> =
-    PeerCall::new(CallKind::EtcdRecord);
+    PeerCall::of_feature(23, "EtcdRecord", PeerCallClass::Features);
 
 kvorum_replica::peer_calls!(CALL);
 
@@ -75,7 +77,7 @@ impl Feature for EtcdFeature {
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if self.0.config.etcd.is_some() {
+            if self.0.config.ports.contains_key("etcd") {
                 stopping
                     .run_until_cancelled(replicas::count_ahead(&self.0))
                     .await;
@@ -93,7 +95,7 @@ async fn answer(
     records.check_leads()?;
 
     let change = |old: Option<EtcdRecord>, _| apply(old.unwrap_or_default(), &call).map(Some);
-    let key = Bytes::from_static(keyspace::ETCD_RECORD);
+    let key = Bytes::from_static(RECORD_KEY);
     let old = match call {
         EtcdRecordCall::Read => records.find(&key, RECORD).await?,
         _ => records.change(&key, RECORD, change).await?.0,

@@ -115,7 +115,8 @@ impl CountHistory {
 
 /// Counts etcd's keys after a start and after many writes, so that the first count of a client is fast, too.
 pub async fn count_ahead(node: &FeatureContext) {
-    let keys = keyspace::user_range(&KeyRange::prefix(node.config.etcd_prefix.clone()));
+    let settings: crate::EtcdSettings = node.config.settings();
+    let keys = keyspace::user_range(&KeyRange::prefix(settings.prefix));
     let mut timer = AlignedTimer::new(COUNT_INTERVAL);
     // After a split or merge, a shard starts with a new history.
     let mut histories: HashMap<(ShardId, Timestamp), CountHistory> = HashMap::new();

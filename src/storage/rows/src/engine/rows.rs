@@ -11,7 +11,7 @@ const HEADER_BYTES: usize = 8;
 pub const KEYSPACES: usize = 4;
 
 /// Returns the number of the keyspace for a key of the family `current`, which is the first byte of the key. All
-/// keyspaces after those of the system, the users and the indexes count as one.
+/// keyspaces from the fourth on count as one.
 #[inline]
 pub fn keyspace_of(key: &[u8]) -> usize {
     match key.first() {

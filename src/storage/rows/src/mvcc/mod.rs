@@ -85,4 +85,4 @@ pub use row::{VersionRow, lend_record};
 pub use row_format::{VersionSummary, is_tombstone};
 pub use version::{StoredValue, Version};
 pub use version_finder::VersionFinder;
-pub use write::{is_index_entry, overwrite, write};
+pub use write::{overwrite, write};

@@ -82,7 +82,7 @@ fn supersede(
     // Let a retry of the request that wrote this version find it in the history. That is unnecessary if the request is too
     // old to be retried (rule R7 in docs/architecture/rules.md).
     let request_age_ms = next_ts.ms().saturating_sub(id.seen_ts.ms());
-    if request_age_ms <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
+    if request_age_ms <= limits::MAX_COMMAND_AGE_MS && !keyspace::is_checkpointed(key) {
         let request_row = overlay.allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| {
             put_request_key(buffer, shard, key, id)
         });
@@ -101,22 +101,6 @@ fn supersede(
     }
 
     overlay.put(Family::History, history_row, row.raw);
-}
-
-/// Returns whether `key` is an entry of a secondary index.
-///
-/// A row in `request` lets a shard recognise that a retried request has already written a key. Index entries get no such
-/// rows, because the two kinds of transactions that write them don't need any:
-///
-/// - A transaction that updates an index also reads and replaces the index's *checkpoint*, the key that records how far the
-///   index has got. A second attempt would find the checkpoint changed, so it can't take effect twice. A shard that has
-///   only entries, and not the checkpoint, records the commit separately when it resolves the transaction's locks.
-/// - All other transactions only delete the entries of a dropped index, which is harmless to repeat.
-pub fn is_index_entry(key: &[u8]) -> bool {
-    matches!(
-        key.get(..keyspace::INDEX_HEADER_BYTES),
-        Some([keyspace::INDEX, .., keyspace::INDEX_ENTRY])
-    )
 }
 
 /// Overwrites the latest version of `key` without keeping it in the history. Use this only for keys whose

@@ -14,10 +14,10 @@ use prost::Message;
 use super::state::WorkflowEngine;
 use kvorum_temporal_visibility::index::{mark_buckets, unshare_marks};
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_temporal_workflow::keys::listed_run_id;
+use kvorum_temporal_workflow::keys::{WORKFLOW_LISTING, listed_run_id};
 use kvorum_temporal_workflow::summary::{CHANGELOG_PREFIX, summary_json};
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind, ObjectName, ignore_not_found};
-use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_LISTING};
+use kvorum_types::codec::keyspace::{self, PARTITIONED};
 use kvorum_types::{Error, TxnWrite};
 
 impl WorkflowEngine {
@@ -57,7 +57,7 @@ impl WorkflowEngine {
         // The new value of each user key, or `None` if it is deleted.
         let mut summaries = BTreeMap::new();
         for write in writes.iter() {
-            let is_listing = matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
+            let is_listing = matches!(write.key()[..], [PARTITIONED, _, WORKFLOW_LISTING, ..]);
             if !is_listing {
                 continue;
             }

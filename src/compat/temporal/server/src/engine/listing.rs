@@ -43,9 +43,10 @@ use kvorum_temporal_visibility::index::{
     ListPlan, ListRows, ListScanner, ListSnapshot, decode_listing,
 };
 use kvorum_temporal_visibility::{ListPage, ListQuery, RunCounts};
-use kvorum_temporal_workflow::keys::{listed_range, namespace_prefix};
+use kvorum_temporal_workflow::keys::{
+    WORKFLOW_BATCH, WORKFLOW_SCHEDULE, listed_range, namespace_prefix,
+};
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind};
-use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_SCHEDULE};
 use kvorum_types::{Result, Timestamp, codec};
 
 /// Most partitions contribute only a few schedules to a page.
@@ -437,9 +438,9 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     use super::*;
+    use kvorum_temporal_workflow::keys::WORKFLOW_LIST_INDEX;
     use kvorum_temporal_workflow::namespace::Namespace;
     use kvorum_types::KeyRange;
-    use kvorum_types::codec::keyspace::WORKFLOW_LIST_INDEX;
 
     /// The first bucket of each partition is marked, and has a page of deleted rows in each millisecond.
     #[derive(Default)]

@@ -24,7 +24,7 @@ use kvorum_temporal_workflow::deployment::base_queue;
 use kvorum_temporal_workflow::machine::WorkflowTaskId;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiResult, ObjectName};
-use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
+use kvorum_types::codec::keyspace::PARTITIONS;
 
 /// The kinds of queues that can have a rate limit.
 const LIMITED_KINDS: [QueueKind; 2] = [QueueKind::Activity, QueueKind::Nexus];
@@ -78,7 +78,7 @@ impl WorkflowEngine {
         // The frontend asks a poll to wait only if it believes that there is a single shard. After a split, this is
         // no longer true, and a wait here would miss the tasks of the other shards. So reply at once. The frontend
         // learns of the split from the reply, and changes to peeks.
-        let has_all_partitions = self.partitions.len() >= SAGA_PARTITIONS;
+        let has_all_partitions = self.partitions.len() >= PARTITIONS;
         if !has_all_partitions {
             limit.until = Instant::now();
         }

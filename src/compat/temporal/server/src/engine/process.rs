@@ -31,12 +31,11 @@ use kvorum_process_driver::{
     CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
     TaskOffer, WorkMemory,
 };
+use kvorum_temporal_workflow::keys::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE};
 use kvorum_temporal_workflow::machine::{Workflow, WorkflowHead};
 use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
-use kvorum_types::codec::keyspace::{
-    WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition,
-};
+use kvorum_types::codec::keyspace::partition_of_id;
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
 
 /// A workflow with more events stays in memory even if there are many others.
@@ -208,7 +207,7 @@ impl ProcessEngine for WorkflowEngine {
 
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
-            let partition = saga_partition(&rate.name);
+            let partition = partition_of_id(&rate.name);
             self.router
                 .call(partition, &ShardCall::ReservePermits(rate))
                 .await

@@ -6,15 +6,15 @@ use futures::future::join_all;
 use super::state::WorkflowEngine;
 use kvorum_process_driver::CONCURRENT_DELETIONS;
 use kvorum_temporal_visibility::index::decode_listing;
-use kvorum_temporal_workflow::keys::{listing_start, namespace_prefix};
+use kvorum_temporal_workflow::keys::{WORKFLOW_LISTING, listing_start, namespace_prefix};
 use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};
-use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
+use kvorum_types::codec::keyspace::partition_prefix;
 use kvorum_types::{Error, KeyRange};
 
 impl WorkflowEngine {
     /// Visits only the namespaces that have runs in the partition.
     pub(super) async fn expire_partition(&self, partition: u8) -> ApiResult<()> {
-        let all = KeyRange::prefix(saga_prefix(partition, WORKFLOW_LISTING));
+        let all = KeyRange::prefix(partition_prefix(partition, WORKFLOW_LISTING));
         let at = self.store.now().await?;
         self.clock.observe(at);
 

@@ -30,12 +30,12 @@ use kvorum_temporal_workflow::api::failure::Failure;
 use kvorum_temporal_workflow::api::history::HistoryEvent;
 use kvorum_temporal_workflow::api::query::WorkflowQuery;
 use kvorum_temporal_workflow::api::service::RespondQueryTaskCompletedRequest;
+use kvorum_temporal_workflow::keys::{
+    WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER,
+};
 use kvorum_temporal_workflow::machine::{Workflow, WorkflowTaskId};
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_types::codec;
-use kvorum_types::codec::keyspace::{
-    WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER,
-};
 
 pub const WORKFLOW_ROWS: ProcessRows = ProcessRows {
     open: WORKFLOW_OPEN,
@@ -170,7 +170,7 @@ pub struct WorkflowEngine {
     pub(super) clock: EngineClock,
     pub(super) partitions: Partitions,
     /// For each partition, the changes of listing rows since it was last indexed.
-    pub(super) unindexed_changes: [AtomicU32; codec::keyspace::SAGA_PARTITIONS],
+    pub(super) unindexed_changes: [AtomicU32; codec::keyspace::PARTITIONS],
     /// Held while the lists are being indexed, so that only one pass runs at a time.
     pub(super) indexer: tokio::sync::Mutex<()>,
     /// Held while a Nexus endpoint changes, so that concurrent calls can't exceed the limit for endpoints.

@@ -50,7 +50,7 @@ pub async fn cluster_info(
             .map(|id| id.to_string())
             .unwrap_or_default(),
         cluster_name: CLUSTER_NAME.to_owned(),
-        history_shard_count: kvorum_types::codec::keyspace::SAGA_PARTITIONS as i32,
+        history_shard_count: kvorum_types::codec::keyspace::PARTITIONS as i32,
         persistence_store: store.to_owned(),
         visibility_store: store.to_owned(),
         ..Default::default()

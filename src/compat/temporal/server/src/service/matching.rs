@@ -25,7 +25,7 @@ use crate::router::EngineRouter;
 use kvorum_pacing::Backoff;
 use kvorum_temporal_workflow::ApiResult;
 use kvorum_temporal_workflow::token::WorkerToken;
-use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
+use kvorum_types::codec::keyspace::PARTITIONS;
 
 /// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);
@@ -202,7 +202,7 @@ impl PendingPoll {
             // The partition at which the next shard begins.
             let end = match shards.get(index + 1) {
                 Some(next) => u16::from(*next),
-                None => SAGA_PARTITIONS as u16,
+                None => PARTITIONS as u16,
             };
             let tasks = queue.shards.entry(shard).or_default();
             if tasks.backlog > 0 || tasks.calls > 0 {

@@ -13,7 +13,7 @@ use kvorum_temporal_workflow::api::worker::{WorkerHeartbeat, WorkerInfo, WorkerL
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks};
 use kvorum_types::Error;
-use kvorum_types::codec::keyspace::saga_partition;
+use kvorum_types::codec::keyspace::partition_of_id;
 
 const MAX_HEARTBEAT_BYTES: usize = 16 * 1024;
 
@@ -25,7 +25,7 @@ async fn send<R: DeserializeOwned>(
     let request =
         ShardCall::Heartbeats((namespace.name.clone(), namespace.registration_id), request);
     call.router
-        .call(saga_partition(&namespace.name), &request)
+        .call(partition_of_id(&namespace.name), &request)
         .await
 }
 

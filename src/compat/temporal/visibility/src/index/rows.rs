@@ -39,8 +39,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use kvorum_temporal_workflow::ExecutionKind;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_temporal_workflow::keys::namespace_prefix;
-use kvorum_types::codec::keyspace::{SAGA, WORKFLOW_LIST_INDEX, WORKFLOW_LISTING};
+use kvorum_temporal_workflow::keys::{WORKFLOW_LIST_INDEX, WORKFLOW_LISTING, namespace_prefix};
+use kvorum_types::codec::keyspace::PARTITIONED;
 use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
 
 /// The first bytes of a position in a list, as a number: whether the run is closed, and its inverted time in milliseconds.
@@ -195,7 +195,7 @@ pub struct ListPartition<'n> {
 impl<'n> ListPartition<'n> {
     /// Parses the key of a listing row into its list and its sort key.
     pub fn of_listing(key: &'n [u8]) -> Option<(Self, SortKey)> {
-        let [SAGA, partition, WORKFLOW_LISTING, rest @ ..] = key else {
+        let [PARTITIONED, partition, WORKFLOW_LISTING, rest @ ..] = key else {
             return None;
         };
         let (namespace, position) = split_namespace(rest)?;
@@ -215,7 +215,15 @@ impl<'n> ListPartition<'n> {
 
     /// Parses the key of a mark into its list and its bucket. Returns `None` for other keys, including the totals.
     pub fn of_mark(key: &'n [u8]) -> Option<(Self, SortKey)> {
-        let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else {
+        let [
+            PARTITIONED,
+            partition,
+            WORKFLOW_LIST_INDEX,
+            HEADS,
+            kind,
+            rest @ ..,
+        ] = key
+        else {
             return None;
         };
         let (namespace, bucket) = split_namespace(rest)?;
@@ -233,7 +241,7 @@ impl<'n> ListPartition<'n> {
 
     fn prefix(&self, table: u8, rest: &[u8]) -> Bytes {
         let header = [
-            SAGA,
+            PARTITIONED,
             self.partition,
             WORKFLOW_LIST_INDEX,
             table,
@@ -280,7 +288,7 @@ pub fn is_mark(key: &[u8]) -> bool {
 
 /// Returns the range with the marks and totals of all lists in a partition.
 pub fn marks_range(partition: u8) -> KeyRange {
-    KeyRange::prefix(vec![SAGA, partition, WORKFLOW_LIST_INDEX, HEADS])
+    KeyRange::prefix(vec![PARTITIONED, partition, WORKFLOW_LIST_INDEX, HEADS])
 }
 
 /// Adds the marks for the listing rows that a transaction changes. Returns whether it changes any.

@@ -13,9 +13,8 @@ use super::state::{RunDetails, Workflow, WorkflowHead, WorkflowRun, WorkflowTask
 use crate::api::failure::Failure;
 use crate::api::history::HistoryEvent;
 use crate::api::service::DescribeWorkflowExecutionResponse;
-use crate::keys::ObjectName;
+use crate::keys::{ObjectName, WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_PART};
 use crate::observation::{MetricEvent, MetricLabels};
-use kvorum_types::codec::keyspace::{WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_PART};
 use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
 
 /// To read one event, the whole row has to be decoded. So rows are small.

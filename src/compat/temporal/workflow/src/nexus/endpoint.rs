@@ -8,8 +8,9 @@ use prost::Message;
 use crate::api::nexus::endpoint_target::{Variant, Worker};
 use crate::api::nexus::{Endpoint, EndpointSpec};
 use crate::error::{ApiError, ApiResult};
+use crate::keys::WORKFLOW_ENDPOINT;
 use crate::time::timestamp;
-use kvorum_types::codec::keyspace::{WORKFLOW_ENDPOINT, saga_prefix};
+use kvorum_types::codec::keyspace::partition_prefix;
 
 /// The endpoint whose operations the server handles itself.
 pub const SYSTEM_ENDPOINT: &str = "__temporal_system";
@@ -17,14 +18,18 @@ pub const MAX_NAME_BYTES: usize = 200;
 const MAX_DESCRIPTION_BYTES: usize = 20_000;
 
 pub fn id_key(id: &str) -> Bytes {
-    [&saga_prefix(0, WORKFLOW_ENDPOINT)[..], b"i", id.as_bytes()]
-        .concat()
-        .into()
+    [
+        &partition_prefix(0, WORKFLOW_ENDPOINT)[..],
+        b"i",
+        id.as_bytes(),
+    ]
+    .concat()
+    .into()
 }
 
 pub fn name_key(name: &str) -> Bytes {
     [
-        &saga_prefix(0, WORKFLOW_ENDPOINT)[..],
+        &partition_prefix(0, WORKFLOW_ENDPOINT)[..],
         b"n",
         name.as_bytes(),
     ]

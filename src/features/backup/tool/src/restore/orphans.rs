@@ -28,8 +28,8 @@ use std::hash::{DefaultHasher, Hasher};
 
 use super::RunningRestore;
 use crate::target::next_rows;
+use kvorum_definitions::lease_keys;
 use kvorum_protocol::v1::BackupRow;
-use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result};
 
 /// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
@@ -103,12 +103,12 @@ impl RunningRestore<'_> {
         }
 
         let mut existing = BTreeSet::new();
-        let mut records = keyspace::lease_records();
+        let mut records = lease_keys::lease_records();
         while !records.is_empty() {
             let rows = next_rows(self.writer.client, &mut records).await?;
             existing.extend(
                 rows.iter()
-                    .filter_map(|row| keyspace::lease_of_record(&row.key)),
+                    .filter_map(|row| lease_keys::lease_of_record(&row.key)),
             );
         }
 

@@ -25,7 +25,7 @@ use crate::source::BackupSource;
 use crate::target::{has_keys_outside, has_rows, target_ranges};
 use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
-use kvorum_types::codec::keyspace;
+use kvorum_definitions::lease_keys;
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 const RAISE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -271,7 +271,7 @@ pub(super) fn check_same_options(
 /// leases without keys.
 async fn has_restorable_data(client: &Client, options: &RecordedOptions) -> Result<bool> {
     let mut ranges = target_ranges(options.prefix.as_ref());
-    ranges.retain(|range| *range != keyspace::lease_records());
+    ranges.retain(|range| *range != lease_keys::lease_records());
     if has_rows(client, ranges).await? {
         return Ok(true);
     }

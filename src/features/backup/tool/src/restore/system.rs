@@ -8,6 +8,7 @@ use super::RunningRestore;
 use crate::target::read_value;
 use kvorum_access::{AccessRules, NameCollisions};
 use kvorum_client::Client;
+use kvorum_definitions::index::keys::index_records;
 use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{BackupRow, IndexSpec};
@@ -25,7 +26,7 @@ impl RunningRestore<'_> {
         let mut indexes = Vec::new();
         let mut others = Vec::new();
         for row in records.into_values() {
-            if keyspace::index_records().contains(&row.key) {
+            if index_records().contains(&row.key) {
                 let record = row.value.unwrap_or_default();
                 indexes.push(codec::decode::<CatalogueEntry>(
                     &record,

@@ -16,6 +16,8 @@ use crate::restore_record::RestoreProgress;
 use crate::target::key_range;
 use kvorum_backup_format::manifest::{Manifest, Section};
 use kvorum_definitions::index::CatalogueEntry;
+use kvorum_definitions::index::keys::index_records;
+use kvorum_definitions::lease_keys;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
@@ -77,7 +79,7 @@ impl SystemState {
 
     pub fn leases(&self) -> BTreeSet<u64> {
         let keys = self.records.keys();
-        keys.filter_map(|key| keyspace::lease_of_record(key))
+        keys.filter_map(|key| lease_keys::lease_of_record(key))
             .collect()
     }
 
@@ -138,7 +140,7 @@ fn infer(mut earlier: Records, mut later: Records, at: Timestamp) -> Result<(Rec
         if old.as_ref().map(is_dropped_index).transpose()? == Some(true) {
             old = None;
         }
-        let is_lease = keyspace::lease_of_record(&key).is_some();
+        let is_lease = lease_keys::lease_of_record(&key).is_some();
         let record = match (old, later.remove(&key)) {
             (_, Some(new)) if (1..=at.0).contains(&new.original_ts) => Some(new),
             (None, Some(new)) if new.create_ts > at.0 => None,
@@ -163,7 +165,7 @@ fn infer(mut earlier: Records, mut later: Records, at: Timestamp) -> Result<(Rec
 
 fn is_dropped_index(row: &BackupRow) -> Result<bool> {
     match &row.value {
-        Some(value) if keyspace::index_records().contains(&row.key) => {
+        Some(value) if index_records().contains(&row.key) => {
             Ok(codec::decode::<CatalogueEntry>(value, "an index in the backup")?.dropped)
         }
         _ => Ok(false),
@@ -187,6 +189,7 @@ fn unknown_definition(key: &[u8], last: &Manifest) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_definitions::saga::keys::saga_record;
 
     /// A record with its value, the timestamps of its creation and its last change, and its version.
     type Record = Option<(&'static str, u64, u64, u64)>;
@@ -231,11 +234,11 @@ mod tests {
             (None, Some(("new", 0, 0, 0)), Err("new")),
             (old, None, Err("old")),
         ] {
-            let definition = inferred(&keyspace::saga_record("trip"), earlier, later);
+            let definition = inferred(&saga_record("trip"), earlier, later);
             let certain = expected.map(|value| value.map(Bytes::from)).map_err(drop);
             assert_eq!(definition, certain, "{earlier:?} {later:?}");
 
-            let lease = inferred(&keyspace::lease_record(7), earlier, later);
+            let lease = inferred(&lease_keys::lease_record(7), earlier, later);
             let assumed = expected.unwrap_or_else(Some).map(Bytes::from);
             assert_eq!(lease, Ok(assumed), "{earlier:?} {later:?}");
         }

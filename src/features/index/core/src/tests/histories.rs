@@ -11,7 +11,7 @@ use crate::{
     CombinedDeltas, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec,
     RowErrorPolicy,
 };
-use kvorum_types::codec::keyspace::index_version_range;
+use kvorum_definitions::index::keys::index_version_range;
 
 /// Generates the value of a field, or `None` for a missing field. Most values come from a short list, so that
 /// several rows belong to the same group.

@@ -12,7 +12,8 @@ use crate::{
     CombinedDeltas, DeadLetter, IndexCheckpoint, IndexDefinition, IndexState, ParsedIndexSpec,
     ProjectionBatch, RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
-use kvorum_types::codec::{self, keyspace::INDEX_DEAD_LETTER};
+use kvorum_definitions::index::keys::INDEX_DEAD_LETTER;
+use kvorum_types::codec;
 use kvorum_types::{BeforeImage, Change, Changes, Error, Expiry, Result, Timestamp, TxnWrite};
 
 type Rows = BTreeMap<Bytes, Bytes>;

@@ -16,7 +16,7 @@ use super::StoredRows;
 use super::encoding::{TextDecoder, TextEncoder};
 use super::words::text_format;
 use kvorum_definitions::index::IndexDefinition;
-use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix};
+use kvorum_definitions::index::keys::{INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
 /// The uncompressed size up to which segments are merged. It lets a merge fit into the transaction of a batch.

@@ -31,8 +31,8 @@ use super::manifest::TextSegment;
 use super::update::TextDocument;
 use super::words::MAX_TEXT_BYTES;
 use kvorum_definitions::index::IndexDefinition;
+use kvorum_definitions::index::keys::{INDEX_GROUP, index_prefix};
 use kvorum_types::Result;
-use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix};
 
 /// Only a page with a single item can be larger.
 const PAGE_BYTES: usize = 4 * 1024;

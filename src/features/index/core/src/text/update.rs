@@ -26,8 +26,8 @@ use super::manifest::{MAX_MERGED_BYTES, TextManifest, manifest_key};
 use super::segment::{self, SegmentRow, SegmentView};
 use crate::layout;
 use kvorum_definitions::index::IndexDefinition;
+use kvorum_definitions::index::keys::INDEX_ENTRY;
 use kvorum_types::Result;
-use kvorum_types::codec::keyspace::INDEX_ENTRY;
 
 /// Values by their internal keys. `None` deletes the row.
 type TextWrites = BTreeMap<Bytes, Option<Bytes>>;

@@ -21,7 +21,7 @@ use super::segment::{self, SegmentView};
 use super::update::TextDocument;
 use kvorum_definitions::index::{IndexDefinition, IndexKind};
 use kvorum_types::Result;
-use kvorum_types::codec::keyspace::INDEX;
+use kvorum_types::codec::keyspace::DERIVED;
 
 /// Converts the dump of an index to the rows that [`from_scan`](crate::from_scan) computes. All keys lack their
 /// keyspace byte. Only a `text` index changes: its segments depend on its history, so they are decoded into entries.
@@ -39,7 +39,7 @@ pub fn normalise_dump(
     }
     let mut rows: StoredRows = dump
         .iter()
-        .map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone()))
+        .map(|(key, value)| ([&[DERIVED], &key[..]].concat().into(), value.clone()))
         .collect();
 
     // Replace each entry by its normalised form, which is computed from the segments. Then remove the segments.

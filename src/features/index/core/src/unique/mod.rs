@@ -30,8 +30,9 @@ use super::{
     Datum, Field, FilterCondition, IndexDefinition, IndexKind, IndexVersionId, Predicate, RowError,
     coverage, layout, lists, unsuitable,
 };
+use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_OWNER, index_prefix};
 use kvorum_definitions::index::limits::MAX_LOOKUP_VALUE_BYTES;
-use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, INDEX_OWNER, index_prefix};
+use kvorum_types::codec::keyspace;
 use kvorum_types::json::JsonValue;
 use kvorum_types::{Error, KeyRange, TxnPart, TxnWrite};
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::IndexVersionId;
+use kvorum_definitions::index::keys::{INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::codec::Replaces;
-use kvorum_types::codec::keyspace::{INDEX_UNIQUE_STATE, index_prefix};
 
 /// The number of duplicates, and of refused rows, whose keys are stored.
 const MAX_NAMED: usize = 10;

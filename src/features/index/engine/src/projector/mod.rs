@@ -57,7 +57,7 @@ use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_routing::calls::protection::HistoryProtection;
-use kvorum_types::bugs::{self, Bug};
+use kvorum_types::bugs;
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
 pub use commands::{AwaitedCommand, ProjectorCommand};
@@ -298,7 +298,7 @@ impl Projector {
     /// nothing to write.
     fn publish_status(&self, current: &CurrentCheckpoint) {
         let mut watermark = current.checkpoint.watermark;
-        if bugs::on(Bug::IndexWatermarkAhead) {
+        if bugs::on(crate::injected_bugs::WATERMARK_AHEAD) {
             watermark = watermark.max(*self.target.borrow());
         }
         self.status.send_replace(ProjectorStatus {

@@ -15,7 +15,7 @@ use super::checkpoint::CurrentCheckpoint;
 use super::{Projector, StopReason, WRITE_TIMEOUT};
 use crate::turns::Turn;
 use kvorum_index_core::{IndexCheckpoint, IndexKind, ProjectionBatch};
-use kvorum_types::bugs::{self, Bug};
+use kvorum_types::bugs;
 use kvorum_types::{
     ConflictReason, Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite,
 };
@@ -55,7 +55,7 @@ impl Projector {
             .compute_writes(batch, start, &mut turn, &mut deadline)
             .await?;
         let mut reads = vec![self.checkpoint_key()];
-        if bugs::on(Bug::IndexIgnoresCheckpoint) {
+        if bugs::on(crate::injected_bugs::IGNORES_CHECKPOINT) {
             reads.clear();
         }
 

@@ -29,6 +29,7 @@ use super::{expired, violations};
 use crate::store::IndexStore;
 use crate::wire::version_ref;
 use kvorum_client::Client;
+use kvorum_definitions::index::keys::{INDEX_OWNER, index_prefix};
 use kvorum_index_core::{
     IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId, UniqueState,
     ValuesByKey, Violations, checkpoint_key, dead_letter_range, definition_key,
@@ -211,7 +212,7 @@ impl UniqueIndexBuilder {
         let keys = page
             .rows
             .iter()
-            .map(|(letter, _)| keyspace::user_key(&letter[keyspace::INDEX_HEADER_BYTES..]))
+            .map(|(letter, _)| keyspace::user_key(&letter[keyspace::DERIVED_HEADER_BYTES..]))
             .collect_vec();
         if !has_all_dead_letters(checkpoint) || violations::is_any_refused(snapshot, &keys).await? {
             // Applications may rely on a version that the projector has built, so its writes wait for the scan.
@@ -308,11 +309,7 @@ impl UniqueIndexBuilder {
     /// are rows, so the cost per change is constant.
     async fn sweep(&mut self, snapshot: &UniqueSnapshot<'_>, changed_rows: u64) -> Result<()> {
         let (index_id, version) = self.id;
-        let all_owner_rows = KeyRange::prefix(keyspace::index_prefix(
-            index_id,
-            version,
-            keyspace::INDEX_OWNER,
-        ));
+        let all_owner_rows = KeyRange::prefix(index_prefix(index_id, version, INDEX_OWNER));
         let progress = self.sweep.clone().unwrap_or(SweepProgress {
             next: all_owner_rows.start,
             kept_rows: 0,

@@ -16,7 +16,7 @@ use kvorum_index_core::{DuplicateKeys, RowError, UniqueState, UniqueValue, Value
 use kvorum_member::txn_driver::WriteCheck;
 use kvorum_protocol::convert::printable_internal;
 use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::bugs::{self, Bug};
+use kvorum_types::bugs;
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::limits::MAX_TXN_KEYS;
@@ -89,7 +89,7 @@ async fn check_commit(
         deadline,
     };
     let mut added = check_part(&snapshot, &commit.part, existing).await?;
-    if bugs::on(Bug::UniqueOwnerNotValidated) {
+    if bugs::on(crate::injected_bugs::UNIQUE_OWNER_NOT_VALIDATED) {
         added.reads.clear();
     }
     Ok(added)

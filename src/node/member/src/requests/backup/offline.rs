@@ -70,7 +70,7 @@ fn validate_request(request: v1::RestoreAccess) -> Result<(WriteConstraint, Rest
 
     // Without the users and the records of restores, nobody could bring the keys online again.
     let is_needed = range.contains(keyspace::ACCESS_RULES) || records.intersect(&range).is_some();
-    let mut restored = accessible_ranges().chain([keyspace::index_range()]);
+    let mut restored = accessible_ranges().chain([keyspace::derived_range()]);
     if range.is_empty() || is_needed || !restored.any(|restored| restored.covers(&range)) {
         return Err(not_in_backups(&range.start));
     }

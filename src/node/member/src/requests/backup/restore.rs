@@ -22,6 +22,7 @@ use super::{ACCESS_RECORD, accessible_ranges, not_in_backups, replace_token_keys
 use crate::access::new_token_key;
 use crate::internal_rows::InternalRows;
 use kvorum_access::AccessRules;
+use kvorum_definitions::records::is_restorable;
 use kvorum_protocol::convert::{checked_expiry, printable};
 use kvorum_protocol::{v1, validate};
 use kvorum_two_phase_commit::TxnCommit;
@@ -55,20 +56,16 @@ pub async fn restore_transaction(
         part.reads.push(guard);
     }
 
-    // The records of indexes can't be restored. Indexes are created again instead, because their rows are not in backups.
-    let mut writable: Vec<KeyRange> = accessible_ranges().collect();
-    writable.retain(|range| *range != keyspace::index_records());
-
+    let writable: Vec<KeyRange> = accessible_ranges().filter(is_restorable).collect();
     for row in restored.rows {
         if !writable.iter().any(|range| range.contains(&row.key)) {
             return Err(not_in_backups(&row.key));
         }
 
-        // Deleting the restore record ends the restore. Only the record without a suffix gets the final writes: the
-        // restore of a prefix doesn't suspend the expiry of leases.
-        let ends_restore = row.key == keyspace::RESTORE_PROGRESS && row.value.is_none();
-        if ends_restore {
-            add_final_writes(&mut part);
+        // Deleting the record without a suffix ends the restore of a whole cluster. Its earlier backups lack the restored data.
+        if row.key == keyspace::RESTORE_PROGRESS && row.value.is_none() {
+            let key = keyspace::LAST_BACKUP.into();
+            part.writes.push(TxnWrite::Delete { key });
         }
         part.writes.push(row_to_write(row, id.seen_ts)?);
     }
@@ -84,17 +81,6 @@ pub async fn restore_transaction(
     }
 
     TxnCommit { id, part }.normalise_internal()
-}
-
-/// Adds the writes that belong to the end of a restore.
-fn add_final_writes(part: &mut TxnPart) {
-    // The lessor, which expires leases, then starts a new term. All leases get their full time to live again.
-    let key = keyspace::LESSOR_EPOCH.into();
-    part.writes.push(TxnWrite::Delete { key });
-
-    // Earlier backups of this cluster lack the restored data.
-    let key = keyspace::LAST_BACKUP.into();
-    part.writes.push(TxnWrite::Delete { key });
 }
 
 /// Returns the record with the cluster's users and roles at `read_ts`, and those of the `restored` record.

@@ -11,7 +11,7 @@ use super::Dispatcher;
 use crate::requests::backup;
 use crate::requests::feature::{CommitBuilder, missing};
 use crate::txn_driver;
-use kvorum_protocol::convert::FeatureOperations;
+use kvorum_protocol::feature::FeatureOperations;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_replica::replica::read_timestamp;

@@ -28,7 +28,7 @@ fn call_id(number: u32) -> crate::CallId {
     let class = if number == NEVER {
         crate::PeerCallClass::WaitingTransactions
     } else {
-        crate::PeerCallClass::Etcd
+        crate::PeerCallClass::Features
     };
     crate::CallId { class, number }
 }

@@ -1,7 +1,7 @@
 //! Lets commands pass the unreplicated locks.
 //!
 //! These locks exist only in the leader's memory. They make transactions on a busy key take turns, instead of
-//! conflicting. Clients take them with *locking reads*, and etcd's API takes them when it retries a transaction.
+//! conflicting. Clients take them with *locking reads*, and a node can take them when it retries a transaction.
 //!
 //! A command holds a [`WritePermit`] until its outcome is known. The replica runs a transaction's command as follows:
 //!

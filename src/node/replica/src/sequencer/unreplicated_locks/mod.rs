@@ -1,5 +1,5 @@
 //! Unreplicated locks make transactions on a busy key take turns, instead of conflicting. Clients take them with locking
-//! reads, and etcd's API takes them when it retries a transaction.
+//! reads, and a node can take them when it retries a transaction.
 //!
 //! They correspond to CockroachDB's [unreplicated locks]. We add the early handover described in [`admission`].
 //!

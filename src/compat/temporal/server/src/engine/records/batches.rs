@@ -11,9 +11,9 @@ use kvorum_temporal_scheduler::batch::{
 use kvorum_temporal_workflow::api::common::{WorkflowExecution, reset_options::Target};
 use kvorum_temporal_workflow::api::service as rpc;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::keys::WORKFLOW_BATCH;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
-use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
 
 const CONCURRENT_WORKFLOWS: usize = 16;
 /// The request for each workflow copies the operation's payloads. Fewer run at a time if they would exceed this size.

@@ -15,12 +15,12 @@ use kvorum_temporal_visibility::ListPage;
 use kvorum_temporal_workflow::api::batch::BatchOperationInfo;
 use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_temporal_workflow::keys::namespace_key;
+use kvorum_temporal_workflow::keys::{WORKFLOW_NAMESPACE, namespace_key};
 use kvorum_temporal_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
-use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
+use kvorum_types::codec::keyspace::partition_prefix;
 use kvorum_types::{KeyRange, codec};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.
@@ -98,7 +98,7 @@ impl WorkflowEngine {
             );
         }
 
-        let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
+        let prefix = partition_prefix(0, WORKFLOW_NAMESPACE);
         // In a key, a zero byte follows the name. So the byte 1 skips the row of `after` itself.
         let start = Bytes::from([&prefix[..], after, &[1]].concat());
         let mut range = Some(KeyRange::new(start, KeyRange::prefix(prefix).end));

@@ -25,8 +25,8 @@ use kvorum_temporal_scheduler::schedule::{
 };
 use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
 use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::keys::WORKFLOW_SCHEDULE;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
-use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 
 /// After this time, a schedule with more work releases its lock, so that waiting requests are served.
 const TIME_SLICE: Duration = Duration::from_millis(500);

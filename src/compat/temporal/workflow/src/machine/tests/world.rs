@@ -10,13 +10,13 @@ use crate::api::common::{ActivityType, WorkflowType};
 use crate::api::history::{History, HistoryEvent};
 use crate::api::service::{self as rpc, PollWorkflowTaskQueueResponse};
 use crate::api::{normal_queue, pack, protocol, update};
+use crate::keys::WORKFLOW_LISTING;
 use crate::machine::{TaskCompletion, Workflow, WorkflowHead, WorkflowTransition, head_keys};
 use crate::observation::MetricEvent;
 use crate::time::duration;
 use crate::token::WorkerToken;
 use crate::{ApiResult, ObjectName};
 use kvorum_types::TxnWrite;
-use kvorum_types::codec::keyspace::WORKFLOW_LISTING;
 
 pub struct WorkflowWorld {
     pub workflow: Workflow,
