@@ -1,5 +1,5 @@
 //! A fake cluster for the client's tests. Its nodes speak the real protocol over real sockets, and share one
-//! multi-version map in memory. Tests can inject faults.
+//! [`store`]. Tests can inject faults, and count the requests of each node.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
@@ -20,15 +20,16 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::{self, session_request};
 use kvorum_types::codec::keyspace::{strip_user, user_key};
 use kvorum_types::{
-    BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, Expiry, KeyRange, LeaderHint,
-    Moved, NodeId, Operation, Outcome, PageRows, ReadAt, ReadLevel, Record, RecordMetadata,
-    ReplicaRole, RequestId, Result, ShardDescriptor, Timestamp, limits,
+    Direction, Error, ErrorKind, KeyRange, LeaderHint, Moved, NodeId, Operation, Outcome, PageRows,
+    ReadAt, ReadLevel, Record, RecordMetadata, ReplicaRole, RequestId, Result, ShardDescriptor,
+    Timestamp, TxnOutcome, limits,
 };
 
 mod clock;
 mod commit;
 mod dialer;
 mod services;
+mod store;
 
 pub(super) use dialer::FakeDialer;
 
@@ -85,9 +86,8 @@ pub(super) struct FakeState {
     pub(super) stale_map: Option<Vec<FakeShard>>,
     /// Whether `Moved` errors contain the current leader and shard.
     pub(super) hints: bool,
-    rows: BTreeMap<Bytes, Vec<(Timestamp, Option<Record>)>>,
+    store: store::SharedStore,
     clock: u64,
-    outcomes: HashMap<RequestId, Outcome>,
     /// All commits received, including retries.
     pub(super) commits: Vec<commit::ReceivedCommit>,
     /// For each node, the faults of its next requests, in order.
@@ -225,7 +225,10 @@ impl FakeState {
             ValidatedRequest::Get { key, at } => {
                 self.check_replica(node, &key)?;
                 let at = at_or(at, || Timestamp::MAX);
-                Reply::Get(convert::get_reply(self.read(&key, at), read_info(node, at)))
+                Reply::Get(convert::get_reply(
+                    self.store.read(&key, at),
+                    read_info(node, at),
+                ))
             }
             ValidatedRequest::GetMany { mut keys, at } => {
                 // Without a timestamp, answer only the first keys, as far as this node has their shards. Keep at least one
@@ -249,7 +252,7 @@ impl FakeState {
                 };
                 let records = keys
                     .iter()
-                    .map(|key| self.read(key, at))
+                    .map(|key| self.store.read(key, at))
                     .take_while(fits)
                     .collect();
                 Reply::GetMany(convert::get_many_reply(
@@ -283,157 +286,24 @@ impl FakeState {
         })
     }
 
-    fn read(&self, key: &Bytes, at: Timestamp) -> Option<Record> {
-        let versions = self.rows.get(key)?;
-        versions
-            .iter()
-            .rev()
-            .find(|(ts, _)| *ts <= at)
-            .and_then(|(_, record)| record.clone())
-    }
-
     fn write(&mut self, id: Option<RequestId>, operation: &Operation) -> Result<Reply> {
         let id = id.ok_or_else(|| Error::invalid("a client's write has an id"))?;
-        self.ids.push(id);
-        if let Some(outcome) = self.outcomes.get(&id) {
-            return convert::write_reply(operation, outcome.clone());
-        }
-        let ts = self.next_ts();
         assert!(
-            id.seen_ts < ts,
+            id.seen_ts.0 <= self.clock,
             "the id contains a timestamp from the future"
         );
-        let outcome = self.apply(ts, operation);
-        self.effects += 1;
-        self.outcomes.insert(id, outcome.clone());
-        convert::write_reply(operation, outcome)
+        convert::write_reply(operation, self.execute(id, operation.clone())?)
     }
 
-    /// Writes a value, or deletes the key. Returns the new version number and the creation timestamp.
-    fn set(&mut self, ts: Timestamp, key: &Bytes, value: Option<Bytes>) -> (u64, Timestamp) {
-        let old = self.read(key, Timestamp::MAX);
-        let (version, create_ts) = old.map_or((1, ts), |old| (old.version + 1, old.create_ts));
-        let record = value.map(|value| Record {
-            value,
-            commit_ts: ts,
-            create_ts,
-            version,
-            lease: 0,
-            expiry: Expiry::Never,
-        });
-        self.rows.entry(key.clone()).or_default().push((ts, record));
-        (version, create_ts)
-    }
-
-    fn apply(&mut self, ts: Timestamp, operation: &Operation) -> Outcome {
-        match operation {
-            Operation::Put { key, value, .. } => {
-                let (version, create_ts) = self.set(ts, key, Some(value.clone()));
-                Outcome::Put {
-                    commit_ts: ts,
-                    version,
-                    create_ts,
-                }
-            }
-            Operation::Delete { key } => {
-                let existed = self.read(key, ts).is_some();
-                self.set(ts, key, None);
-                Outcome::Deleted {
-                    commit_ts: ts,
-                    existed,
-                }
-            }
-            Operation::CompareAndSwap {
-                key, expect, value, ..
-            } => {
-                let current = self.read(key, ts);
-                if !is_met(expect, current.as_ref()) {
-                    return Outcome::NotMatched {
-                        commit_ts: ts,
-                        current,
-                    };
-                }
-                let (version, create_ts) = self.set(ts, key, value.clone());
-                match value {
-                    Some(_) => Outcome::Put {
-                        commit_ts: ts,
-                        version,
-                        create_ts,
-                    },
-                    None => Outcome::Deleted {
-                        commit_ts: ts,
-                        existed: current.is_some(),
-                    },
-                }
-            }
-            Operation::Add { key, delta, .. } => match self.add_to_counter(ts, key, *delta) {
-                Some(value) => Outcome::Added {
-                    commit_ts: ts,
-                    value,
-                },
-                None => Outcome::Refused(kvorum_types::Refusal::NotACounter { key: key.clone() }),
-            },
-            Operation::Batch {
-                conditions,
-                then,
-                otherwise,
-            } => {
-                let succeeded = conditions
-                    .iter()
-                    .all(|c| is_met(&c.expect, self.read(&c.key, ts).as_ref()));
-                let steps = if succeeded { then } else { otherwise };
-                let results = steps.iter().map(|step| self.step(ts, step)).collect();
-                Outcome::Batch {
-                    commit_ts: ts,
-                    succeeded,
-                    results,
-                }
-            }
-            Operation::Txn(_)
-            | Operation::AdvanceSafePoint { .. }
-            | Operation::DiscardHistory
-            | Operation::Cleanup(_)
-            | Operation::Expire { .. }
-            | Operation::SetConstraint(_)
-            | Operation::Split { .. }
-            | Operation::Freeze { .. }
-            | Operation::Unfreeze { .. }
-            | Operation::Absorb { .. } => {
-                unreachable!("a client sends no such command: {operation:?}")
-            }
+    fn execute(&mut self, id: RequestId, operation: Operation) -> Result<Outcome> {
+        self.ids.push(id);
+        let ts = self.next_ts();
+        let outcome = self.store.execute(id, ts, operation)?;
+        let is_aborted = matches!(outcome, Outcome::Txn(TxnOutcome::Aborted { .. }));
+        if self.store.last_write_ts() == ts && !is_aborted {
+            self.effects += 1;
         }
-    }
-
-    fn add_to_counter(&mut self, ts: Timestamp, key: &Bytes, delta: i64) -> Option<i64> {
-        let old = match self.read(key, ts) {
-            Some(record) => std::str::from_utf8(&record.value)
-                .ok()?
-                .parse::<i64>()
-                .ok()?,
-            None => 0,
-        };
-        self.set(ts, key, Some((old + delta).to_string().into()));
-        Some(old + delta)
-    }
-
-    fn step(&mut self, ts: Timestamp, step: &BatchStep) -> BatchResult {
-        match step {
-            BatchStep::Put { key, value, .. } => {
-                let (version, create_ts) = self.set(ts, key, Some(value.clone()));
-                BatchResult::Put { version, create_ts }
-            }
-            BatchStep::Delete { key } => {
-                let existed = self.read(key, ts).is_some();
-                self.set(ts, key, None);
-                BatchResult::Delete { existed }
-            }
-            BatchStep::Add { key, delta, .. } => BatchResult::Add {
-                value: self.add_to_counter(ts, key, *delta).unwrap_or(0),
-            },
-            BatchStep::Get { key } => BatchResult::Get {
-                record: self.read(key, ts),
-            },
-        }
+        Ok(outcome)
     }
 
     /// Returns a page from the first shard in the direction of the scan. Keys are internal: user keys begin with the byte
@@ -466,24 +336,13 @@ impl FakeState {
             .range
             .intersect(&shard.descriptor.range)
             .expect("the shard holds a part of it");
-        let keys: Vec<Bytes> = self
-            .rows
-            .keys()
-            .filter(|key| range.contains(key))
-            .cloned()
-            .collect();
-        let keys: Box<dyn Iterator<Item = Bytes>> = if reverse {
-            Box::new(keys.into_iter().rev())
-        } else {
-            Box::new(keys.into_iter())
-        };
         let mut reply = v1::ScanPageReply {
             at_ts: at.0,
             ..Default::default()
         };
         let mut bytes = 0;
-        for key in keys {
-            let Some(mut record) = self.read(&key, at) else {
+        for key in self.store.keys(&range, scan.direction)? {
+            let Some(mut record) = self.store.read(&key, at) else {
                 continue;
             };
 
@@ -541,19 +400,6 @@ impl FakeState {
             shards: shards.iter().map(placement).collect(),
             seen_ts: self.clock,
         }
-    }
-}
-
-fn is_met(expect: &Expect, record: Option<&Record>) -> bool {
-    match expect {
-        Expect::Absent => record.is_none(),
-        Expect::Present => record.is_some(),
-        Expect::Version(version) => record.is_some_and(|record| record.version == *version),
-        Expect::CommitTs(ts) => record.is_some_and(|record| record.commit_ts == *ts),
-        Expect::Value(value) | Expect::PermanentValue(value) => {
-            record.is_some_and(|record| record.value == *value)
-        }
-        Expect::Counter { .. } => expect.matches(record),
     }
 }
 
@@ -654,9 +500,8 @@ pub(super) fn new_state() -> FakeState {
         ],
         stale_map: None,
         hints: true,
-        rows: BTreeMap::new(),
+        store: store::SharedStore::new(),
         clock: 100,
-        outcomes: HashMap::new(),
         commits: Vec::new(),
         faults: HashMap::new(),
         always: HashMap::new(),
