@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 /// An immutable value with a fingerprint of its `Debug` output, which must show all of its fields.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Hashed<T> {
     value: Arc<T>,
     pub fingerprint: u64,
@@ -20,6 +20,16 @@ impl<T: Debug> Hashed<T> {
         Self {
             value: Arc::new(value),
             fingerprint: hasher.finish(),
+        }
+    }
+}
+
+// Deriving this would require `T: Clone`.
+impl<T> Clone for Hashed<T> {
+    fn clone(&self) -> Self {
+        Self {
+            value: Arc::clone(&self.value),
+            fingerprint: self.fingerprint,
         }
     }
 }

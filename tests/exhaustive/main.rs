@@ -1,37 +1,29 @@
 //! An exhaustive check of the commit protocol. [stateright] runs the real coordinator, participant, recovery and lock
-//! resolver in every order, within the bounds that docs/reference/exhaustive-check.md describes.
+//! resolver in every order, within the bounds that docs/reference/exhaustive-check.md describes. A second model, in
+//! `leader`, does the same for the commands within one shard.
 //!
 //! [stateright]: https://www.stateright.rs
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Tests may use the operating system.
 
+mod check;
 mod hashed;
+mod history;
+mod leader;
 mod model;
 mod reader;
+mod replica;
+mod search;
 mod shard;
 mod state;
 mod steps;
 mod task;
 mod workloads;
 
-/// The parts of the simulation of transactions that this check shares.
-#[allow(dead_code)]
-#[path = "../../src/kv/two-phase-commit/tests/sim"]
-mod sim {
-    pub mod check;
-    pub mod history;
-    pub mod message;
-    pub mod replica;
-}
-
 use kvorum_types::bugs::Bug;
-use stateright::{Checker, Model};
 
-use model::{Bounds, CommitModel, PROPERTY};
-use sim::{check, history, message, replica};
-use state::State;
-use steps::Step;
-use workloads::Workload;
+use model::{Bounds, CommitModel};
+use search::Verdict;
 
 const SMALL: [Bounds; 4] = [
     Bounds {
@@ -61,92 +53,14 @@ const LARGE: Bounds = Bounds {
     faults: 1,
 };
 
-/// Limits the memory of a search. A search that reaches this number of steps fails.
-const MAX_STEPS: usize = 1_000_000_000;
-
-/// The injected bugs in a leader's batches, in replication and in merges, which the model doesn't have. The simulation
-/// of transactions finds them.
-const OUTSIDE_THE_PROTOCOL: [Bug; 10] = [
-    Bug::BarrierIgnoresPendingTimestamps,
-    Bug::LatestReadDoesNotWait,
-    Bug::StaleLeaderTerm,
-    Bug::SplitForgetsClosedTimestamp,
-    Bug::MergeWithoutFreeze,
-    Bug::OutcomeReleasedEarly,
-    Bug::PendingKeptInNewTerm,
-    Bug::EntryAppliedOnWrongState,
-    Bug::FirstAttemptTrusted,
-    Bug::ValidationMissesLaterWrites,
-];
-
-#[derive(Debug)]
-enum Verdict {
-    Valid {
-        states: usize,
-    },
-    Invalid {
-        violation: String,
-        steps: Vec<String>,
-    },
-    Incomplete,
-}
-
-fn search(workload: &Workload, bounds: Bounds, bug: Option<Bug>, max_steps: usize) -> Verdict {
-    let model = CommitModel::new(workload.clone(), bounds, bug);
-    let checker = model
-        .checker()
-        .target_state_count(max_steps)
-        .spawn_bfs()
-        .join();
-    if let Some(path) = checker.discovery(PROPERTY) {
-        let violation = path
-            .last_state()
-            .violation
-            .clone()
-            .expect("the property has failed");
-        let steps = path
-            .into_vec()
-            .into_iter()
-            .filter_map(|(state, step)| Some(describe(&state, step?)))
-            .collect();
-        return Verdict::Invalid { violation, steps };
-    }
-
-    // stateright also calls a search done if it has stopped at a limit.
-    if checker.state_count() >= max_steps {
-        return Verdict::Incomplete;
-    }
-    Verdict::Valid {
-        states: checker.unique_state_count(),
-    }
-}
-
-fn describe(state: &State, step: Step) -> String {
-    match step {
-        Step::Deliver { task, request, .. } | Step::LoseRequest { task, request } => {
-            let request = &state.tasks[task].requests[request];
-            format!("{step:?} of {}: {:?}", request.txn, request.action)
-        }
-        Step::Crash { task } | Step::GiveUp { task } => {
-            format!("{step:?} of {}", state.tasks[task].txn)
-        }
-        Step::Recover { shard, lock } => format!("{step:?}: {:?}", state.shards[shard].locks[lock]),
-        _ => format!("{step:?}"),
-    }
-}
+/// The injected bugs that need followers or merges, which neither model has. `scripts/sim --bugs` finds them.
+const LEFT_TO_THE_SIMULATION: [Bug; 2] =
+    [Bug::SplitForgetsClosedTimestamp, Bug::MergeWithoutFreeze];
 
 fn assert_valid(bounds: Bounds) {
     for workload in workloads::all() {
         let title = format!("{}, {bounds:?}", workload.name);
-        match search(&workload, bounds, None, MAX_STEPS) {
-            Verdict::Valid { states } => println!("{title}: {states} states"),
-            Verdict::Invalid { violation, steps } => {
-                panic!("{title}: {violation}\n{}", steps.join("\n"))
-            }
-            Verdict::Incomplete => {
-                panic!("{title}: the search is incomplete after {MAX_STEPS} steps")
-            }
-        }
+        search::assert_valid(&title, CommitModel::new(workload, bounds, None));
     }
 }
 
@@ -163,7 +77,8 @@ fn all_executions_within_the_large_bounds_are_valid() {
 
 #[test]
 fn a_search_that_reaches_its_limit_is_incomplete() {
-    let verdict = search(&workloads::all()[0], LARGE, None, 100);
+    let model = CommitModel::new(workloads::all().remove(0), LARGE, None);
+    let verdict = search::search(model, 100);
     assert!(matches!(verdict, Verdict::Incomplete), "{verdict:?}");
 }
 
@@ -171,26 +86,17 @@ fn a_search_that_reaches_its_limit_is_incomplete() {
 fn each_injected_bug_of_the_protocol_is_found() {
     let bugs = Bug::IN_STATE_MACHINES
         .into_iter()
-        .filter(|bug| !OUTSIDE_THE_PROTOCOL.contains(bug));
+        .filter(|bug| !leader::BUGS.contains(bug) && !LEFT_TO_THE_SIMULATION.contains(bug));
     let bugs = bugs.chain(Bug::IN_MODEL);
     let missed: Vec<Bug> = bugs.filter(|bug| !is_found(*bug)).collect();
     assert!(missed.is_empty(), "not found within {SMALL:?}: {missed:?}");
 }
 
 fn is_found(bug: Bug) -> bool {
-    for bounds in SMALL {
-        for workload in workloads::all() {
-            if let Verdict::Invalid { violation, steps } =
-                search(&workload, bounds, Some(bug), MAX_STEPS)
-            {
-                println!(
-                    "{bug:?}: {}, {} steps: {violation}",
-                    workload.name,
-                    steps.len()
-                );
-                return true;
-            }
-        }
-    }
-    false
+    SMALL.into_iter().any(|bounds| {
+        workloads::all().into_iter().any(|workload| {
+            let name = workload.name;
+            search::finds(bug, name, CommitModel::new(workload, bounds, Some(bug)))
+        })
+    })
 }

@@ -14,13 +14,12 @@ use stateright::{Model, Property};
 
 use crate::hashed::{Hashed, Memo};
 use crate::reader::{Reader, ReaderStep};
+use crate::search::{Explain, PROPERTY};
 use crate::shard::{ExecutedCommand, Shard};
 use crate::state::State;
 use crate::steps::{self, Delivery, Step};
 use crate::task::{Machine, Request, Task, TaskStep};
 use crate::workloads::Workload;
-
-pub const PROPERTY: &str = "no violation";
 
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
@@ -407,5 +406,27 @@ impl Model for CommitModel {
         vec![Property::always(PROPERTY, |_, state: &State| {
             state.violation.is_none()
         })]
+    }
+}
+
+impl Explain for CommitModel {
+    fn violation(state: &State) -> Option<String> {
+        state.violation.clone()
+    }
+
+    fn describe(state: &State, step: Step) -> String {
+        match step {
+            Step::Deliver { task, request, .. } | Step::LoseRequest { task, request } => {
+                let request = &state.tasks[task].requests[request];
+                format!("{step:?} of {}: {:?}", request.txn, request.action)
+            }
+            Step::Crash { task } | Step::GiveUp { task } => {
+                format!("{step:?} of {}", state.tasks[task].txn)
+            }
+            Step::Recover { shard, lock } => {
+                format!("{step:?}: {:?}", state.shards[shard].locks[lock])
+            }
+            _ => format!("{step:?}"),
+        }
     }
 }

@@ -1,7 +1,9 @@
 //! A shard of the model: the real state machine, which executes each command in one step.
 
 use kvorum_rows::engine::Family;
-use kvorum_shard::{CommandBudget, CommandResult, ShardCommand, ShardState, UnfinishedTxn};
+use kvorum_shard::{
+    CommandBudget, CommandResult, Evaluator, ShardCommand, ShardState, UnfinishedTxn,
+};
 use kvorum_types::{
     Epoch, KeyRange, Lock, NodeId, Operation, Outcome, RequestId, ShardDescriptor, ShardId,
     Timestamp,
@@ -9,7 +11,7 @@ use kvorum_types::{
 
 use crate::check::Versions;
 use crate::hashed::Hashed;
-use crate::replica::{ReplicaRows, SimReplica};
+use crate::replica::{Replica, ReplicaRows};
 
 #[derive(Clone, Debug)]
 pub struct Shard {
@@ -92,12 +94,16 @@ impl Shard {
             closed: timestamp.prev(),
             ..self.state.clone()
         };
-        let mut replica = SimReplica::with_rows(state, self.rows.clone());
+        let mut replica = Replica {
+            state,
+            rows: self.rows.clone(),
+            versions: self.versions.clone(),
+        };
         let command = ShardCommand {
             budget,
             ..ShardCommand::new(id, timestamp, operation)
         };
-        let evaluated = replica.evaluator.evaluate(
+        let evaluated = Evaluator::default().evaluate(
             1,
             (&replica.state, &replica.rows),
             &[command],
@@ -109,20 +115,19 @@ impl Shard {
             other => panic!("the command has no outcome: {other:?}"),
         };
 
-        let mut versions = self.versions.clone();
         let mut shards = Vec::new();
         if let Some(entry) = evaluated.entry {
-            let (applied, written) = replica.apply(&entry.encode()).expect("a valid entry");
-            for write in written {
-                versions.entry(write.key).or_default().push(write.version);
-            }
+            let applied = replica.apply(&entry.encode()).expect("a valid entry");
             for child in applied.new_shards {
                 let rows = replica.take_rows(&child.descriptor.range);
-                let versions = versions.split_off(&child.descriptor.range.start);
+                let versions = replica.versions.split_off(&child.descriptor.range.start);
                 shards.push(Self::normalised(child, rows, versions));
             }
         }
-        shards.insert(0, Self::normalised(replica.state, replica.rows, versions));
+        shards.insert(
+            0,
+            Self::normalised(replica.state, replica.rows, replica.versions),
+        );
         ExecutedCommand { outcome, shards }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_two_phase_commit::{TxnCommit, TxnResult};
-use kvorum_types::{AbortReason, Expiry, KeyRange, Operation, Timestamp, TxnId, TxnPart, TxnWrite};
+use kvorum_types::{AbortReason, Expiry, KeyRange, Operation, Timestamp, TxnId};
 
 use crate::check::{self, Versions};
 use crate::hashed::Hashed;
@@ -153,27 +153,6 @@ impl State {
             .iter()
             .map(|txn| self.operation_of(txn, &versions))
             .collect();
-        for (key, first) in versions
-            .iter()
-            .filter_map(|(key, all)| Some((key, all.first()?)))
-        {
-            if first.commit_ts == INITIAL_TS
-                && let Some(record) = first.clone().into_record()
-            {
-                let put = TxnWrite::expiring_put(key.clone(), record.value, record.expiry);
-                history.push(OperationRecord {
-                    id: Some(first.id),
-                    part: TxnPart {
-                        writes: vec![put],
-                        ..TxnPart::default()
-                    },
-                    result: Some(TxnResult::Committed {
-                        commit_ts: INITIAL_TS,
-                    }),
-                    ..OperationRecord::new(OperationKind::Transaction, 0)
-                });
-            }
-        }
         if let Some(reader) = &self.reader {
             let observe = |record: &Option<_>| Observation::Key {
                 key: reader.key.clone(),
@@ -183,7 +162,7 @@ impl State {
             history.push(OperationRecord {
                 at: reader.at,
                 seen,
-                ..OperationRecord::new(OperationKind::Snapshot, 0)
+                ..OperationRecord::new(OperationKind::Snapshot)
             });
         }
         check::check_history(&history, &versions)
@@ -227,7 +206,7 @@ impl State {
             id: Some(txn.id),
             part: txn.part.clone(),
             result,
-            ..OperationRecord::new(OperationKind::Transaction, 0)
+            ..OperationRecord::new(OperationKind::Transaction)
         }
     }
 }

@@ -39,7 +39,7 @@ def problems():
         for reason in re.findall(r"^ *#\[ignore(.*)\]", text, re.MULTILINE):
             if not COMMAND_OF_IGNORED_TEST.search(reason):
                 yield f'{path} must end the reason in #[ignore{reason}] with a command, as in "slow: run scripts/test --all"'
-    for path in ["scripts/test", "scripts/lib/sim/transactions", ".config/nextest.toml"]:
+    for path in ["scripts/test", ".config/nextest.toml"]:
         for name in re.findall(r"\b[a-z]+(?:_[a-z]+){3,}\b", Path(path).read_text("utf-8")):
             if not any(f"fn {name}(" in text for text in SOURCES.values()):
                 yield f"{path} selects the test {name}, which does not exist"

@@ -1,6 +1,6 @@
 //! Injected bugs: known defects that can be enabled, to check that the tests detect them.
 //!
-//! The simulation enables a bug in a single thread. A node of a development build enables one for the whole process
+//! A test enables a bug in a single thread. A node of a development build enables one for the whole process
 //! if it is started with `KVORUM_BUG=NAME`. All of this requires debug assertions. In a release build, [`on`]
 //! is the constant `false` and the compiler removes the bugs. The comments refer to the correctness rules in
 //! docs/architecture/rules.md by number, such as "rule R6".
@@ -38,7 +38,8 @@ macro_rules! bug_groups {
 }
 
 bug_groups! {
-    /// The bugs in state machines, which the simulation detects.
+    /// The bugs in state machines, and in the rules for a shard's leader. The exhaustive check detects all except those
+    /// that need followers or merges.
     IN_STATE_MACHINES {
         /// A write ignores other transactions' read locks on its key.
         ReadLocksIgnored,
@@ -129,7 +130,7 @@ bug_groups! {
         /// A leader whose disk hangs keeps its leadership (rule R14).
         StalledLeaderStays,
     }
-    /// The bugs of the commit protocol that only the exhaustive check detects.
+    /// The bugs in expiry and in cleanup lists, which the exhaustive check detects.
     IN_MODEL {
         /// A transaction is committed although a key that it has read in a prepared shard has expired since (rule R18).
         CommitAfterExpiry,

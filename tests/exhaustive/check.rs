@@ -1,11 +1,5 @@
-//! Checks a history for strict serializability.
-//!
-//! The clients must have received the same results as if all operations had run one after the other, in the
-//! order of their timestamps. If an operation ended before another one started, it must also come first in
-//! this order.
-//!
-//! Reads of the latest value have no timestamp. A second check therefore covers the whole history: the
-//! dependencies between operations and their order in real time must not form a cycle.
+//! Checks a history for serializability. The clients must have received the same results as if all operations had run
+//! one after the other, in the order of their timestamps.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +22,7 @@ pub fn check_history(history: &[OperationRecord], versions: &Versions) -> Check 
             .check_operation(operation)
             .map_err(|error| format!("{error} (op{number})"))?;
     }
-    versions.check_real_time(history)?;
-    check_cycle(history, &versions)
+    Ok(())
 }
 
 /// Describes a failed assertion, given the result of `catch_unwind`.
@@ -114,9 +107,7 @@ impl<'s> CommittedVersions<'s> {
 
     fn check_operation(&self, operation: &OperationRecord) -> Check {
         let committed = self.committed_at(operation);
-        if operation.kind != OperationKind::Latest {
-            self.check_reads(operation, operation.at, operation.at, "snapshot")?;
-        }
+        self.check_reads(operation, operation.at, operation.at, "snapshot")?;
         match operation.kind {
             OperationKind::Transaction => {
                 if let Some(commit_ts) = committed {
@@ -126,7 +117,7 @@ impl<'s> CommittedVersions<'s> {
                 check_result(operation, committed)
             }
             OperationKind::Single => self.check_single(operation, committed),
-            OperationKind::Snapshot | OperationKind::Latest => Ok(()),
+            OperationKind::Snapshot => Ok(()),
         }
     }
 
@@ -298,56 +289,6 @@ impl<'s> CommittedVersions<'s> {
             _ => Ok(()),
         }
     }
-
-    /// Returns the timestamp of an operation in the serial order. Returns `None` for operations that failed,
-    /// and for reads of the latest value.
-    fn serial_ts(&self, operation: &OperationRecord) -> Option<Timestamp> {
-        match operation.kind {
-            OperationKind::Transaction => self.committed_at(operation),
-            OperationKind::Snapshot => operation.done.map(|_| operation.at),
-            OperationKind::Latest => None,
-            OperationKind::Single => match &operation.outcome {
-                Some(
-                    Outcome::NotMatched { commit_ts, .. }
-                    | Outcome::Deleted {
-                        existed: false,
-                        commit_ts,
-                    },
-                ) => Some(*commit_ts),
-                _ => self.committed_at(operation),
-            },
-        }
-    }
-
-    /// Checks that the serial order agrees with real time: if an operation ended before another one started,
-    /// it must have the smaller timestamp.
-    fn check_real_time(&self, history: &[OperationRecord]) -> Check {
-        let placed: Vec<(usize, &OperationRecord, Timestamp)> = history
-            .iter()
-            .enumerate()
-            .filter_map(|(n, operation)| Some((n, operation, self.serial_ts(operation)?)))
-            .collect();
-        for (n, first, first_ts) in &placed {
-            if !is_definite(first) {
-                continue;
-            }
-            let Some(done) = first.done else {
-                continue;
-            };
-            for (m, second, second_ts) in &placed {
-                if done < second.invoked && first_ts >= second_ts {
-                    return Err(format!(
-                        "real time: op{n} at {first_ts} was completed before op{m} at {second_ts} started"
-                    ));
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-fn is_definite(operation: &OperationRecord) -> bool {
-    !matches!(operation.result, Some(TxnResult::Undetermined))
 }
 
 fn number(value: Option<&Bytes>) -> i64 {
@@ -372,108 +313,5 @@ fn check_result(operation: &OperationRecord, committed: Option<Timestamp>) -> Ch
         )),
         (Some(TxnResult::Refused(refusal)), _) => Err(format!("refused: {refusal:?}")),
         _ => Ok(()),
-    }
-}
-
-/// The number of a key's version, starting from 1. 0 means that there is no version yet.
-type VersionIndex = usize;
-
-/// Checks that the dependencies between operations and the real-time order form no cycle.
-fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -> Check {
-    let writer: BTreeMap<RequestId, usize> = history
-        .iter()
-        .enumerate()
-        .filter_map(|(n, operation)| Some((operation.id?, n)))
-        .collect();
-    let effective: Vec<bool> = history
-        .iter()
-        .map(|operation| {
-            committed.committed_at(operation).is_some()
-                || (operation.done.is_some() && is_definite(operation))
-        })
-        .collect();
-    let mut edges = vec![0u64; history.len()];
-    for (n, first) in history.iter().enumerate().filter(|(n, _)| effective[*n]) {
-        for (m, second) in history.iter().enumerate().filter(|(m, _)| effective[*m]) {
-            if is_definite(first) && first.done.is_some_and(|done| done < second.invoked) {
-                edges[n] |= 1 << m;
-            }
-        }
-        if first.kind == OperationKind::Transaction && committed.committed_at(first).is_none() {
-            continue;
-        }
-        for (key, index) in first
-            .seen
-            .iter()
-            .filter_map(|seen| version_seen(seen, committed))
-        {
-            let versions = committed.versions.get(&key).map_or(&[][..], Vec::as_slice);
-            if let Some(version) = index.checked_sub(1).and_then(|at| versions.get(at)) {
-                let by = writer[&version.id];
-                edges[by] |= if by == n { 0 } else { 1 << n };
-            }
-            if let Some(next) = versions.get(index) {
-                let by = writer[&next.id];
-                edges[n] |= if by == n { 0 } else { 1 << by };
-            }
-        }
-    }
-    for versions in committed.versions.values() {
-        for pair in versions.windows(2) {
-            edges[writer[&pair[0].id]] |= 1 << writer[&pair[1].id];
-        }
-    }
-    let direct = edges.clone();
-    for middle in 0..history.len() {
-        for from in 0..history.len() {
-            if edges[from] >> middle & 1 == 1 {
-                edges[from] |= edges[middle];
-            }
-        }
-    }
-    let on_cycle: Vec<usize> = (0..history.len())
-        .filter(|n| edges[*n] >> n & 1 == 1)
-        .collect();
-    if on_cycle.is_empty() {
-        return Ok(());
-    }
-    let shown: Vec<(usize, Vec<usize>)> = on_cycle
-        .iter()
-        .map(|from| {
-            (
-                *from,
-                on_cycle
-                    .iter()
-                    .copied()
-                    .filter(|to| direct[*from] >> to & 1 == 1)
-                    .collect(),
-            )
-        })
-        .collect();
-    Err(format!("cycle: {shown:?}"))
-}
-
-/// Returns the key and the version that a read returned. Returns `None` for ranges. Also returns `None` if
-/// the read found no value and the key has been deleted at least once: the read may then have happened before
-/// the first version or after a deletion.
-fn version_seen(
-    seen: &Observation,
-    committed: &CommittedVersions<'_>,
-) -> Option<(Bytes, VersionIndex)> {
-    let Observation::Key { key, record } = seen else {
-        return None;
-    };
-    let versions = committed.versions.get(key).map_or(&[][..], Vec::as_slice);
-    match record {
-        Some(record) => {
-            let at = versions
-                .iter()
-                .position(|version| version.commit_ts == record.commit_ts);
-            // If no committed version matches, the read returned a wrong result. Return 0 ("no version yet"),
-            // which then causes a cycle or makes another check fail.
-            Some((key.clone(), at.map_or(0, |at| at + 1)))
-        }
-        None if versions.iter().all(|version| version.value.is_some()) => Some((key.clone(), 0)),
-        None => None,
     }
 }

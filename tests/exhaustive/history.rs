@@ -1,4 +1,4 @@
-//! The history of a run: the operations of all clients, and their results.
+//! The history of an execution: the operations of all clients, and their results.
 
 use bytes::Bytes;
 use kvorum_two_phase_commit::TxnResult;
@@ -10,19 +10,8 @@ pub enum OperationKind {
     Transaction,
     /// A read-only transaction at one timestamp.
     Snapshot,
-    /// A read of a key's latest value.
-    Latest,
     /// A single-key command.
     Single,
-}
-
-impl OperationKind {
-    pub const ALL: [OperationKind; 4] = [
-        Self::Transaction,
-        Self::Snapshot,
-        Self::Latest,
-        Self::Single,
-    ];
 }
 
 #[derive(Clone, Debug)]
@@ -40,10 +29,7 @@ pub enum Observation {
 #[derive(Clone, Debug)]
 pub struct OperationRecord {
     pub kind: OperationKind,
-    /// The simulation step at which the operation started.
-    pub invoked: u64,
-    /// The simulation step at which the client received the result.
-    pub done: Option<u64>,
+    /// The timestamp of the reads.
     pub at: Timestamp,
     pub seen: Vec<Observation>,
     /// The request id of the writes.
@@ -56,11 +42,9 @@ pub struct OperationRecord {
 }
 
 impl OperationRecord {
-    pub fn new(kind: OperationKind, invoked: u64) -> Self {
+    pub fn new(kind: OperationKind) -> Self {
         Self {
             kind,
-            invoked,
-            done: None,
             at: Timestamp::ZERO,
             seen: Vec::new(),
             id: None,
