@@ -187,7 +187,10 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     // The tests of backups check this gauge.
     used.remove("kvorum_backup_age_seconds");
     // These series exist only while workflows run. The tests of task queues check them.
-    let help = include_str!("../../src/programs/server/src/http/help.rs");
+    let help = concat!(
+        include_str!("../../src/programs/server/src/http/help.rs"),
+        include_str!("../../src/compat/temporal/registration/src/metrics.rs")
+    );
     let has_help = |name: &str| {
         help.contains(&format!(
             "{:?}",

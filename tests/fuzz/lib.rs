@@ -12,13 +12,15 @@ use serde::de::DeserializeOwned;
 use kvorum_access::{AccessRules, Grant, Permissions};
 use kvorum_backup_tool::{Manifest, unseal};
 use kvorum_changelog::Cursor;
-use kvorum_console::{origin, text, workflow_events};
+use kvorum_console::origin;
 use kvorum_index_core::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
 use kvorum_input_formats::yaml;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
+use kvorum_registration::console::text;
 use kvorum_saga_core::{Definition, SagaState, ScheduleSpec, TaskToken};
+use kvorum_temporal_registration::workflow_events;
 use kvorum_types::{Operation, Result, codec};
 
 /// A decoder.

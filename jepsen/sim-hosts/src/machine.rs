@@ -16,7 +16,7 @@ use crate::world::{
     self, ArmedCrash, CrashKind, LiveProcess, MachineMode, MachineState, TIME_SLICE,
 };
 use kvorum_platform::thread::LocalJob;
-use kvorum_server::{Node, NodeConfig, needs_restart};
+use kvorum_server::{FEATURES, Node, NodeConfig, needs_restart};
 
 const DATA_DIR: &str = "/data";
 
@@ -64,7 +64,7 @@ impl Machine {
         let terminated = CancellationToken::new();
         self.start_process(terminated.clone(), async move {
             let was_restarted = needs_restart(&config.data_dir);
-            let started = Node::start(config.clone()).await;
+            let started = Node::start(config.clone(), FEATURES).await;
             let may_restart = started.is_ok() || !was_restarted;
             let served = async { serve(started?, terminated).await }.await;
             let is_alive = world::with(|world| world.process().is_ok());

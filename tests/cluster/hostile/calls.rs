@@ -148,7 +148,7 @@ fn temporal_calls() -> Vec<Call> {
 }
 
 fn http_calls() -> Vec<Call> {
-    let endpoints = kvorum_console::endpoint_rules()
+    let endpoints = kvorum_console::endpoint_rules(kvorum_server::FEATURES)
         .into_iter()
         .map(|(endpoint, _)| {
             let (verb, path) = endpoint.split_once(' ').expect("a method and a path");

@@ -270,7 +270,7 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
         [403, 403]
     );
 
-    let mut untested = kvorum_console::endpoint_rules();
+    let mut untested = kvorum_console::endpoint_rules(kvorum_server::FEATURES);
     for (endpoint, input, right, wrong) in calls() {
         untested.retain(|(name, _)| name.replace("/api/v1/", "") != endpoint);
         for token in [None, Some("forged")] {

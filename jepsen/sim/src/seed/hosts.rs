@@ -152,9 +152,12 @@ impl SimulatedHosts {
         config.listen = self.address(node);
         config.advertise = Some(self.address(node));
         config.join = self.addresses_with(*self.port.lock());
-        config.etcd = Some(machine.addr(ETCD_PORT));
-        config.temporal = Some(machine.addr(TEMPORAL_PORT));
-        config.etcd_progress_interval = Duration::from_secs(1);
+        config.ports.insert("etcd", machine.addr(ETCD_PORT));
+        config.ports.insert("temporal", machine.addr(TEMPORAL_PORT));
+        config.feature_settings.insert(kvorum_server::EtcdSettings {
+            progress_interval: Duration::from_secs(1),
+            ..Default::default()
+        });
         settings::configure(&self.settings, &mut config);
         machine.start_node(config);
     }

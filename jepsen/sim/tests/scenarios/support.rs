@@ -11,7 +11,7 @@ use kvorum_memory::{MemoryAccount, OwnWork, Purpose};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};
-use kvorum_server::Node;
+use kvorum_server::{FEATURES, Node};
 use kvorum_sim_hosts::{CrashKind, Machine, WorldOptions, simulate};
 use kvorum_tls::Connector;
 use kvorum_types::NodeId;
@@ -149,12 +149,16 @@ impl Scenario {
         let mut config = self.machines[at].node_config();
         let probes = self.probes.clone();
         (config.join, config.max_requests) = (self.addresses(), self.max_requests);
-        config.etcd = Some(self.machines[at].addr(ETCD_PORT));
+        config
+            .ports
+            .insert("etcd", self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;
         (self.configure)(&mut config);
         configure(&mut config);
         self.machines[at].start(move || async move {
-            let node = Node::start(config).await.expect("the node starts");
+            let node = Node::start(config, FEATURES)
+                .await
+                .expect("the node starts");
             let gateway = node.handle().gateway;
             let account = |work| Some(gateway.memory().own_account(work).clone());
             loop {

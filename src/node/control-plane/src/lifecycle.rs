@@ -50,7 +50,7 @@ pub type DiagnosticsSource =
 /// The state that all services of a node share.
 pub struct NodeLifecycle {
     pub config: NodeConfig,
-    features: &'static [FeatureEntry],
+    features: Vec<FeatureEntry>,
     pub security: NodeSecurity,
     store: OpenStore,
     /// Empty until the node joins a cluster.
@@ -83,7 +83,7 @@ impl NodeLifecycle {
     /// called.
     pub fn new(
         config: NodeConfig,
-        features: &'static [FeatureEntry],
+        features: Vec<FeatureEntry>,
         security: NodeSecurity,
         store: OpenStore,
         identity: Identity,
@@ -295,7 +295,7 @@ impl NodeLifecycle {
         let resources = NodeResources {
             dialer,
             security: self.security.clone(),
-            features: self.features,
+            features: self.features.clone(),
             memory: self.memory.clone(),
         };
         let running = RunningMember::start(

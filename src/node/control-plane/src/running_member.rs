@@ -57,7 +57,7 @@ pub struct NodeResources {
     /// Connects the node's internal clients to this node and to its peers.
     pub dialer: Arc<dyn Dialer>,
     pub security: NodeSecurity,
-    pub features: &'static [FeatureEntry],
+    pub features: Vec<FeatureEntry>,
     pub memory: Arc<kvorum_memory::MemoryLimit>,
 }
 
@@ -141,7 +141,7 @@ impl RunningMember {
             config: config.clone(),
             shared: SharedValues::default(),
         });
-        let dispatcher = Dispatcher::new(node.clone(), features);
+        let dispatcher = Dispatcher::new(node.clone(), &features);
         let admission = Arc::new(RequestAdmission::new(dispatcher));
 
         // Create the components that manage replicas. There are none yet.

@@ -1,7 +1,10 @@
 //! The configuration of a node.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use tonic::Extensions;
 
 use kvorum_multiraft::Timing;
 use kvorum_tls::TlsFiles;
@@ -44,20 +47,10 @@ pub struct NodeConfig {
     pub advertise: Option<String>,
     /// The HTTP address that is published in the node registry, or empty if HTTP is disabled.
     pub http_addr: String,
-    /// The address on which the node serves etcd's v3 API, as `host:port`, or `None` to disable this API.
-    pub etcd: Option<String>,
-    /// The prefix with which the keys of etcd's clients are stored. It must be the same on all nodes.
-    pub etcd_prefix: bytes::Bytes,
-    /// The origins of the web pages that may use etcd's API. `*` stands for all.
-    pub etcd_cors: Vec<String>,
-    /// The size of the store above which etcd's API raises the alarm `NOSPACE`, or `None` for no limit.
-    pub etcd_quota_bytes: Option<u64>,
     /// The common names in the certificates of other nodes, in addition to `node` and this node's own name.
     pub node_names: Vec<String>,
-    /// The interval of progress notifications for etcd's idle watchers.
-    pub etcd_progress_interval: Duration,
-    /// The address on which the node serves Temporal's API, as `host:port`, or `None` to disable this API.
-    pub temporal: Option<String>,
+    /// The addresses on which features serve their own APIs, as `host:port`, by the name of the port.
+    pub ports: BTreeMap<&'static str, String>,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
     /// cluster, or until `kvorum cluster init` includes the new node. If empty, a new node bootstraps a
     /// single-node cluster, which accepts no other nodes. Every node of a larger cluster needs these addresses.
@@ -103,12 +96,16 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// For tests: keep the data only in memory. The data is lost when the node stops.
     pub in_memory: bool,
-    /// For tests of sagas: when all sagas are waiting for timers, the clock of the sagas jumps to the time of
-    /// the next timer.
-    pub skips_saga_waits: bool,
+    /// The settings of features. Each feature defines its own type for them.
+    pub feature_settings: Extensions,
 }
 
 impl NodeConfig {
+    /// Returns the [settings of a feature](Self::feature_settings), or their defaults.
+    pub fn settings<T: Clone + Default + Send + Sync + 'static>(&self) -> T {
+        self.feature_settings.get().cloned().unwrap_or_default()
+    }
+
     /// Returns the cluster versions that the node accepts.
     pub fn supported_versions(&self) -> SupportedVersions {
         SupportedVersions::up_to(self.max_cluster_version)
@@ -121,13 +118,8 @@ impl NodeConfig {
             listen: "127.0.0.1:7400".to_string(),
             advertise: None,
             http_addr: String::new(),
-            etcd: None,
-            temporal: None,
-            etcd_prefix: bytes::Bytes::new(),
-            etcd_cors: Vec::new(),
-            etcd_quota_bytes: None,
+            ports: BTreeMap::new(),
             node_names: Vec::new(),
-            etcd_progress_interval: Duration::from_secs(600),
             join: Vec::new(),
             rejoin: false,
             rejoin_unless: None,
@@ -146,7 +138,7 @@ impl NodeConfig {
             max_cluster_version: ClusterVersion::NEWEST,
             timing: Timing::default(),
             in_memory: false,
-            skips_saga_waits: false,
+            feature_settings: Extensions::new(),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::context::CliContext;
+use kvorum_command::context::CliContext;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::cluster_client::ClusterClient;

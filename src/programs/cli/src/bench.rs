@@ -15,11 +15,11 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::output::{self, cells};
 use crate::reads::{self, ReadArgs};
 use kvorum_client::{CasResult, Client, ScanOptions, Txn};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output::{self, cells};
 use kvorum_types::limits::{MAX_TXN_KEYS, MAX_VALUE_BYTES};
 use kvorum_types::{Error, Expect, ReadAt, ReadInfo, Result};
 

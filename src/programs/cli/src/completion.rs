@@ -4,8 +4,8 @@ use std::io::Write;
 
 use clap_complete::Shell;
 
-use crate::exit::{CliError, Exit};
-use crate::output::ExactOutput;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output::ExactOutput;
 
 const EXAMPLES: &str = "\
 Examples:

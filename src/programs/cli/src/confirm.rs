@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use crate::exit::{CliError, file_error};
-use crate::output;
+use kvorum_command::exit::{CliError, file_error};
+use kvorum_command::output;
 use kvorum_types::Error;
 
 /// Returns whether the user answers `question` with yes. Without a terminal, fails with the message `refusal`.

@@ -10,13 +10,13 @@ use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, Command};
 
 /// Commands that serve one purpose.
+#[derive(Clone, Copy)]
 pub struct CommandGroup {
     pub purpose: &'static str,
     pub commands: &'static [&'static str],
 }
 
-/// Each command is in exactly one group.
-pub const GROUPS: &[CommandGroup] = &[
+const GROUPS: &[CommandGroup] = &[
     CommandGroup {
         purpose: "Write and read keys",
         commands: &["put", "get", "delete", "scan", "lease"],
@@ -62,6 +62,15 @@ pub const GROUPS: &[CommandGroup] = &[
         commands: &["completion", "manual"],
     },
 ];
+
+/// Returns groups that contain each command exactly once. A command of a feature is a group of its own.
+pub fn groups() -> impl Iterator<Item = CommandGroup> {
+    let registered = crate::registered::commands().map(|entry| CommandGroup {
+        purpose: entry.purpose,
+        commands: std::slice::from_ref(&entry.name),
+    });
+    GROUPS.iter().copied().chain(registered)
+}
 
 const ROOT_FOOTER: &str = "\
 `kvorum COMMAND --help` explains one command. `kvorum help` describes all, and the exit codes.";
@@ -128,7 +137,7 @@ fn list_groups(root: &Command) -> StyledStr {
     let literal = root.get_styles().get_literal();
 
     let mut lines = vec![format!("{header}Commands:{header:#}")];
-    for group in GROUPS {
+    for group in groups() {
         let names = group.commands.join(", ");
         lines.push(format!("  {literal}{names:33}{literal:#}{}", group.purpose));
     }
@@ -141,7 +150,7 @@ fn list_commands(root: &Command) -> StyledStr {
     let literal = root.get_styles().get_literal();
 
     let mut sections = Vec::new();
-    for group in GROUPS {
+    for group in groups() {
         let mut section = format!("{header}{}:{header:#}", group.purpose);
         for name in group.commands {
             let about = root.find_subcommand(name).and_then(Command::get_about);
@@ -199,7 +208,7 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let root = Cli::command();
         let defined = root.get_subcommands().map(Command::get_name);
-        let grouped = GROUPS.iter().flat_map(|group| group.commands).copied();
+        let grouped = groups().flat_map(|group| group.commands).copied();
         assert_eq!(
             grouped.sorted().collect_vec(),
             defined.sorted().collect_vec()

@@ -9,8 +9,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::exit::file_error;
 use kvorum_client::ScanOptions;
+use kvorum_command::exit::file_error;
 use kvorum_protocol::validate;
 use kvorum_types::KeyPrefix;
 use kvorum_types::limits::MAX_VALUE_BYTES;

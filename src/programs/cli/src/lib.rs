@@ -1,5 +1,5 @@
-//! The `kvorum` command. Each subcommand has its own module; `context`, `input`, `output` and `exit` are
-//! shared.
+//! The `kvorum` command. Each subcommand has its own module, except for those that features
+//! have registered. [`kvorum_command`] has the global options, the output and the exit codes.
 
 mod access;
 mod activity;
@@ -9,10 +9,8 @@ mod bench;
 mod cluster;
 mod completion;
 mod confirm;
-mod context;
 mod data;
 mod doctor;
-mod exit;
 mod help;
 mod import;
 mod index;
@@ -20,17 +18,14 @@ mod input;
 mod kubernetes;
 mod logging;
 mod manual;
-mod objects;
-mod output;
-mod progress;
 mod reads;
 mod records;
 #[cfg(test)]
-#[cfg(all(feature = "etcd", feature = "temporal"))]
+#[cfg(feature = "etcd")]
 mod reference;
+mod registered;
 mod saga;
 mod serve;
-mod settings;
 mod sink;
 mod txn;
 mod version;
@@ -46,12 +41,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind as UsageKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tracing::{Instrument, Span};
 
-use context::CliContext;
-use exit::{CliError, Exit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output::{self, OutputFormat, Text};
+use kvorum_command::settings;
 use kvorum_protocol::trace::TRACE_TARGET;
 use kvorum_types::{Error, escape_controls};
 use logging::traces::TraceExporter;
-use output::{OutputFormat, Text};
+use registered::RegisteredCommand;
 
 /// How long to wait for a stopped node to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -183,6 +180,8 @@ enum Command {
     Completion(completion::Args),
     /// Write a manual page for each command.
     Manual(manual::Args),
+    #[command(flatten)]
+    Registered(RegisteredCommand),
 }
 
 /// Runs the command in the process's arguments, and returns its exit code.
@@ -307,6 +306,7 @@ async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result
         Command::Logout(_) => access::logout::run(context).await,
         Command::Completion(args) => completion::run(&mut Cli::command(), &args),
         Command::Manual(args) => manual::run(context, Cli::command(), &args),
+        Command::Registered(command) => (command.entry.run)(context, command.matches).await,
     }
 }
 
@@ -399,6 +399,15 @@ mod tests {
     fn clap_accepts_the_command_definition() {
         Cli::command().debug_assert();
         help::lay_out(settings::apply(Cli::command())).debug_assert();
+    }
+
+    #[test]
+    fn the_default_deadline_is_that_of_the_client_library() {
+        let cli = Cli::parse_from(["kvorum", "status"]);
+        assert_eq!(
+            cli.context.deadline,
+            Duration::from_millis(kvorum_types::limits::DEFAULT_DEADLINE_MS)
+        );
     }
 
     #[test]

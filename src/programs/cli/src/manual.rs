@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use kvorum_types::Error;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use crate::context::CliContext;
 use kvorum_client::{Client, ReadPolicy, Scan, ScanOptions};
+use kvorum_command::context::CliContext;
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
 /// The consistency level of a read.
@@ -46,7 +46,7 @@ pub struct ReadArgs {
 }
 
 fn staleness(text: &str) -> std::result::Result<Duration, String> {
-    let time = crate::settings::duration(text)
+    let time = kvorum_command::settings::duration(text)
         .map_err(|error| format!("{error}; give a number and a unit, such as 500ms, 5s or 2m"))?;
     let limit = Duration::from_millis(limits::MAX_STALENESS_MS);
     if time < Duration::from_millis(1) || time > limit {

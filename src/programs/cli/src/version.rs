@@ -2,6 +2,8 @@
 
 use itertools::Itertools;
 
+use kvorum_server::FEATURES;
+
 /// The facts about a build that only the program's own crate knows.
 #[derive(Clone, Copy, Debug)]
 pub struct BuildInfo {
@@ -16,7 +18,10 @@ impl BuildInfo {
     pub(crate) fn describe(self) -> String {
         let features = [
             ("etcd", cfg!(feature = "etcd")),
-            ("temporal", cfg!(feature = "temporal")),
+            (
+                "temporal",
+                kvorum_server::port_of(FEATURES, "temporal").is_some(),
+            ),
             ("console", cfg!(feature = "console")),
             ("jemalloc", self.has_jemalloc),
             ("failpoints", kvorum_platform::HAS_FAILPOINTS),

@@ -5,6 +5,7 @@ use axum::response::{IntoResponse, Response};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
+/// The OpenAPI description of the HTTP API.
 pub const OPENAPI: &[u8] = include_bytes!("../web/dist/openapi.json");
 
 /// The path, media type and contents of each file.

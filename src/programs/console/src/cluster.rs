@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::node::{ConsoleNode, NodeSample, ReplicaSample, SampleRequest};
 use kvorum_member::measurements::{INTERVAL_MS, LagPoint, LagSource, now_unix_ms};
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
 use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
 
 /// The length of the traffic history that is cached. Longer histories are only needed when a page is opened.
@@ -131,6 +132,14 @@ impl ClusterCache {
             report: Mutex::default(),
             refreshing: Arc::default(),
         })
+    }
+
+    /// Returns the cache of the console that has received `request`.
+    pub fn of(request: &ApiRequest) -> Arc<Self> {
+        request
+            .shared
+            .get()
+            .expect("`Console::new` stores the cache")
     }
 
     async fn sample(&self, request: SampleRequest) -> Result<ClusterSample> {

@@ -16,14 +16,10 @@ mod node;
 
 mod cluster;
 
-// Requests and replies. The decoders are public for the fuzzer.
+// Requests and replies. `origin` is public for the fuzzer.
 mod assets;
 #[doc(hidden)]
 pub mod origin;
-#[doc(hidden)]
-pub mod text;
-
-mod request;
 
 mod handlers;
 
@@ -31,10 +27,7 @@ mod endpoints;
 
 mod service;
 
-pub use assets::asset_paths;
-pub use endpoints::endpoint_rules;
-#[doc(hidden)]
-#[cfg(feature = "temporal")]
-pub use handlers::workflow_events;
+pub use assets::{OPENAPI, asset_paths};
+pub use endpoints::{endpoint_rules, endpoints};
 pub use node::{ConsoleNode, NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 pub use service::Console;

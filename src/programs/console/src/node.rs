@@ -10,6 +10,7 @@ use kvorum_gateway::GatewayNode;
 use kvorum_health::{Problem, Severity};
 use kvorum_member::measurements::{LagPoint, LagSource, TrafficInterval};
 use kvorum_protocol::v1;
+use kvorum_registration::Registration;
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 
 /// Selects the contents of a [`NodeSample`]. Nodes exchange this type, so its encoding must not change.
@@ -85,14 +86,8 @@ pub trait ConsoleNode: Send + Sync + 'static {
     /// Returns the state that all ports share.
     fn gateway(&self) -> &Arc<dyn GatewayNode>;
 
-    /// Makes a call of Temporal's API with the caller's permissions. The messages are encoded.
-    #[cfg(feature = "temporal")]
-    fn call_temporal<'a>(
-        &'a self,
-        caller: Arc<kvorum_gateway::AdmittedCall>,
-        name: &'a str,
-        request: &'a [u8],
-    ) -> BoxFuture<'a, kvorum_temporal_workflow::ApiResult<bytes::Bytes>>;
+    /// Returns the features of the node, which can add endpoints.
+    fn features(&self) -> &'static [Registration];
 
     /// Returns the record of this node.
     fn record(&self) -> NodeRecord;

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::cluster::ClusterCache;
-use crate::endpoints::{ApiEndpoint, ENDPOINTS};
+use crate::endpoints::endpoints;
 use crate::node::ConsoleNode;
-use crate::request::{ApiRequest, parse_query};
 use crate::{assets, origin};
 use kvorum_gateway::{CallHead, CallRoute, MAX_LOGIN_BYTES, Rejection, admit};
+use kvorum_member::requests::feature::SharedValues;
 use kvorum_memory::REQUEST_COPIES;
+use kvorum_registration::console::{ApiEndpoint, ApiRequest, parse_query};
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// Escapes make a value longer in JSON.
@@ -38,12 +39,17 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 
 /// The console of a node. Cheap to clone.
 #[derive(Clone)]
-pub struct Console(Arc<ClusterCache>);
+pub struct Console {
+    node: Arc<dyn ConsoleNode>,
+    shared: Arc<SharedValues>,
+}
 
 impl Console {
     /// Creates a console. It does no work until it receives requests.
     pub fn new(node: Arc<dyn ConsoleNode>) -> Self {
-        Self(ClusterCache::new(node))
+        let shared = Arc::<SharedValues>::default();
+        shared.get_or_create(|| ClusterCache::new(node.clone()));
+        Self { node, shared }
     }
 
     /// Replies to a request for a static file or for the API.
@@ -75,8 +81,7 @@ impl Console {
     async fn api(&self, head: Box<CallHead>, body: Body) -> Response {
         let method = &head.http.method;
         let path = head.path();
-        let Some(endpoint) = ENDPOINTS
-            .iter()
+        let Some(endpoint) = endpoints(self.node.features())
             .find(|known| known.method == method && known.path == path)
         else {
             let error = Error::invalid(format!(
@@ -102,7 +107,7 @@ impl Console {
         head: Box<CallHead>,
         body: Body,
     ) -> Result<Vec<u8>, Rejection> {
-        let node = &self.0.node;
+        let node = &self.node;
         origin::check(
             &head.http.method,
             &head.http.headers,
@@ -125,7 +130,7 @@ impl Console {
             }
         };
         let request = ApiRequest {
-            cluster: self.0.clone(),
+            shared: self.shared.clone(),
             caller,
             parameters,
             body,

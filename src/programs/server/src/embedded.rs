@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::time::{Duration, Instant};
 
-use crate::server;
+use crate::{FEATURES, server};
 use kvorum_client::Client;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{FileBudget, GatewayNode};
@@ -56,7 +56,8 @@ impl Embedded {
     /// The errors of [`open`](Self::open).
     pub(crate) fn open_with(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
-            let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
+            let core =
+                server::open(config, FEATURES, ADDR.to_string(), FileBudget::current()).await?;
             wait_until_serving(&core).await?;
             let client = core.client().await?;
             Ok(Self {
@@ -91,21 +92,17 @@ impl Embedded {
 
 #[cfg(feature = "temporal")]
 impl Embedded {
-    /// Serves the Temporal API on a free port of the loopback interface, until the store is closed.
-    pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
+    /// Serves the port `name` of a feature on a free port of the loopback interface, until the store is closed.
+    pub(crate) async fn serve_port(&self, name: &str) -> Result<std::net::SocketAddr> {
         const MAX_CONNECTIONS: usize = 256;
-        let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
+        let port = crate::port_of(FEATURES, name).ok_or_else(|| server::not_built_in(name))?;
+        let (listener, addr) = server::bind_port(&self.core.config, name, "127.0.0.1:0").await?;
         let slots =
             kvorum_gateway::ConnectionLimiter::new(MAX_CONNECTIONS, Some(self.core.memory.clone()));
         let settings =
             kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
-        let settings = kvorum_gateway::PortSettings {
-            version: kvorum_tls::HttpVersion::Both,
-            ..settings
-        };
-        let port = kvorum_temporal_server::TemporalApi::new(self.gateway.clone()).port();
         let stopping = &self.core.stopping;
-        let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());
+        let served = server::serve_port(&self.core, &self.gateway, port, listener, settings);
         // Don't wait for workers to disconnect when the store is closed.
         kvorum_platform::task::spawn(stopping.clone().run_until_cancelled_owned(served));
         Ok(addr)

@@ -1,21 +1,45 @@
-//! The features of a node. Removing a line removes the feature.
+//! The one list of features.
 
-use kvorum_member::FeatureEntry;
+use kvorum_registration::{FeaturePort, Registration};
+use kvorum_types::bugs::Bug;
+use kvorum_types::{Error, Result};
 
-pub const FEATURES: &[FeatureEntry] = &[
-    FeatureEntry::of::<kvorum_index_engine::IndexFeature>(),
-    FeatureEntry::of::<kvorum_lease::LeaseFeature>(),
-    FeatureEntry::of::<kvorum_activity::ActivityFeature>(),
+/// The features of the `kvorum` command, the embedded store and the test store. Removing a line removes the feature.
+pub const FEATURES: &[Registration] = &[
+    Registration::of::<kvorum_index_engine::IndexFeature>(),
+    Registration::of::<kvorum_lease::LeaseFeature>(),
+    Registration::of::<kvorum_activity::ActivityFeature>(),
     #[cfg(feature = "temporal")]
-    FeatureEntry::of::<kvorum_temporal_server::WorkflowFeature>(),
-    FeatureEntry::of::<kvorum_saga_engine::SagaFeature>(),
+    kvorum_temporal_registration::REGISTRATION,
+    Registration::of::<kvorum_saga_engine::SagaFeature>(),
     #[cfg(feature = "etcd")]
-    FeatureEntry::of::<crate::etcd::EtcdFeature>(),
+    Registration::of::<crate::etcd::EtcdFeature>(),
     #[cfg(feature = "console")]
-    FeatureEntry::of::<crate::console::ConsoleFeature>(),
+    Registration::of::<crate::console::ConsoleFeature>(),
     #[cfg(test)]
-    FeatureEntry::of::<tests::Probe>(),
+    Registration::of::<tests::Probe>(),
 ];
+
+/// Returns the port with this name, if one of the features has it.
+pub fn port_of<'a>(features: &'a [Registration], name: &str) -> Option<&'a FeaturePort> {
+    let mut ports = features.iter().filter_map(|feature| feature.port.as_ref());
+    ports.find(|port| port.name == name)
+}
+
+/// Returns the [injected bug](kvorum_types::bugs) of the store or of a feature that has this name.
+pub fn injected_bug(name: &str) -> Result<Bug> {
+    let of_features = FEATURES
+        .iter()
+        .flat_map(|feature| (feature.node.injected_bugs)());
+    let known = Bug::OF_STORE.iter().chain(of_features).copied();
+    known.clone().find(|bug| bug.name() == name).ok_or_else(|| {
+        let names: Vec<&str> = known.map(Bug::name).collect();
+        Error::invalid(format!(
+            "{name} is not a known bug; expected one of: {}",
+            names.join(", ")
+        ))
+    })
+}
 
 #[cfg(test)]
 mod tests {

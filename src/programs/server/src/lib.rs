@@ -4,6 +4,7 @@
 
 #[cfg(feature = "etcd")]
 mod etcd;
+mod etcd_settings;
 pub mod http;
 
 #[cfg(feature = "console")]
@@ -15,6 +16,8 @@ mod embedded;
 pub mod testing;
 
 pub use embedded::Embedded;
+pub use etcd_settings::EtcdSettings;
+pub use features::{FEATURES, injected_bug, port_of};
 pub use kvorum_control_plane::membership::rebuild::needs_restart;
 #[cfg(feature = "rocksdb")]
 pub use kvorum_control_plane::offline::{

@@ -1,5 +1,6 @@
 //! A node with its gRPC server.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::features::FEATURES;
+use crate::features::port_of;
 use crate::http::NodeHandle;
 use kvorum_client::Client;
 use kvorum_control_plane::lifecycle::{DiagnosticsSource, NodeLifecycle};
@@ -20,6 +21,8 @@ use kvorum_member::memory_budget::{MemoryBudget, check_memory_mib};
 use kvorum_member::security::{NodeSecurity, check_exposure};
 use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
+use kvorum_registration::{FeaturePort, Registration};
+use kvorum_tls::HttpVersion;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
 /// The time for which a shutdown waits for open gRPC calls to end.
@@ -34,17 +37,17 @@ pub struct Node {
     gateway: Arc<dyn GatewayNode>,
     /// The gRPC address of the listener.
     pub grpc_addr: SocketAddr,
-    /// The address of the listener for the etcd API, if there is one.
-    pub etcd_addr: Option<SocketAddr>,
-    /// The address of the listener for the Temporal API, if there is one.
-    pub temporal_addr: Option<SocketAddr>,
+    /// The addresses of the listeners for the other [`NodeConfig::ports`].
+    pub port_addrs: BTreeMap<&'static str, SocketAddr>,
+    #[cfg(feature = "console")]
+    features: &'static [Registration],
     server: AbortOnDropHandle<()>,
 }
 
 impl Node {
-    /// Opens the data directory and starts the node. A node that belongs to a cluster resumes its work. A new
-    /// node waits for its cluster if the configuration has `join` addresses; otherwise it bootstraps a
-    /// single-node cluster.
+    /// Opens the data directory and starts a node with `features`, usually [`FEATURES`](crate::FEATURES). A node that
+    /// belongs to a cluster resumes its work. A new node waits for its cluster if the configuration has `join` addresses;
+    /// otherwise it bootstraps a single-node cluster.
     ///
     /// # Errors
     ///
@@ -53,42 +56,59 @@ impl Node {
     /// one without [`NodeConfig::join`]; `Unavailable` if another process uses the directory or the port; `Denied` if the
     /// version of the directory is not one of [`NodeConfig::supported_versions`], or if it has been used with TLS and
     /// [`NodeConfig::tls`] is not set.
-    pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
+    pub fn start(
+        mut config: NodeConfig,
+        features: &'static [Registration],
+    ) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             // Bind all ports first, so that a wrong address leaves the data directory unchanged.
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
-            let has_etcd = cfg!(feature = "etcd");
-            let etcd = bind_optional(&config, "--etcd", &config.etcd, has_etcd).await?;
-            let etcd_addr = etcd.as_ref().map(|(_, addr)| *addr);
-            let has_temporal = cfg!(feature = "temporal");
-            let temporal =
-                bind_optional(&config, "--temporal", &config.temporal, has_temporal).await?;
-            let temporal_addr = temporal.as_ref().map(|(_, addr)| *addr);
+            let mut listeners = BTreeMap::new();
+            let mut port_addrs = BTreeMap::new();
+            for (&name, address) in &config.ports {
+                let is_etcd = cfg!(feature = "etcd") && name == "etcd";
+                if !is_etcd && port_of(features, name).is_none() {
+                    return Err(not_built_in(name));
+                }
+                let (listener, addr) = bind_port(&config, name, address).await?;
+                listeners.insert(name, listener);
+                port_addrs.insert(name, addr);
+            }
 
             // Open the store, and start the member if the node belongs to a cluster.
             let files = FileBudget::raise_limit();
             secured::check_start(&config)?;
             rebuild::prepare_directory(&mut config)?;
-            let core = open(config, advertised, files).await?;
+            let core = open(config, features, advertised, files).await?;
 
             // All ports share one gateway, and therefore its limits.
             let gateway = GatewayHost::start(core.clone());
             let settings = port_settings(&core, files);
-            let methods = FEATURES
+            let methods = features
                 .iter()
-                .flat_map(|feature| (feature.methods)())
+                .flat_map(|feature| (feature.node.methods)())
                 .collect();
             let own_port = kvorum_grpc::serve(&core, &gateway, listener, &settings, methods)?;
-            let ports = [
-                Some(own_port),
-                #[cfg(feature = "etcd")]
-                etcd.map(|listener| crate::etcd::serve(&core, &gateway, listener, &settings)),
-                #[cfg(feature = "temporal")]
-                temporal.map(|(listener, _)| serve_temporal(&core, &gateway, listener, settings)),
-            ];
-            let ports = join_all(ports.into_iter().flatten().collect::<Vec<_>>());
+            let mut ports = vec![own_port];
+            #[cfg(feature = "etcd")]
+            if let Some(listener) = listeners.remove("etcd") {
+                let bound = (listener, port_addrs["etcd"]);
+                ports.push(crate::etcd::serve(&core, &gateway, bound, &settings));
+            }
+            for port in features.iter().filter_map(|feature| feature.port.as_ref()) {
+                if let Some(listener) = listeners.remove(port.name) {
+                    ports.push(serve_port(
+                        &core,
+                        &gateway,
+                        port,
+                        listener,
+                        settings.clone(),
+                    ));
+                }
+            }
+            let ports = join_all(ports);
 
             spawn_background_tasks(&core);
             let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
@@ -96,8 +116,9 @@ impl Node {
                 core,
                 gateway,
                 grpc_addr: addr,
-                etcd_addr,
-                temporal_addr,
+                port_addrs,
+                #[cfg(feature = "console")]
+                features,
                 server,
             };
             node.core.check_first_join_attempt().await?;
@@ -118,8 +139,7 @@ impl Node {
             console: kvorum_console::Console::new(Arc::new(crate::console::ConsoleHost {
                 core: self.core.clone(),
                 gateway: self.gateway.clone(),
-                #[cfg(feature = "temporal")]
-                temporal: kvorum_temporal_server::TemporalApi::new(self.gateway.clone()),
+                features: self.features,
             })),
         }
     }
@@ -174,6 +194,7 @@ impl Drop for Node {
 /// Opens the data directory of a node with the advertised address `grpc_addr`, and starts the node.
 pub(crate) async fn open(
     config: NodeConfig,
+    features: &[Registration],
     grpc_addr: String,
     files: FileBudget,
 ) -> Result<Arc<NodeLifecycle>> {
@@ -205,7 +226,7 @@ pub(crate) async fn open(
         let store = store::open(&config, member.is_some(), files.store_files).await?;
         let core = NodeLifecycle::new(
             config.clone(),
-            FEATURES,
+            features.iter().map(|feature| feature.node).collect(),
             security.clone(),
             store,
             identity,
@@ -233,17 +254,17 @@ fn spawn_background_tasks(core: &Arc<NodeLifecycle>) {
     task::spawn(core.security.clone().reload_certificates(stopping.clone()));
 }
 
-/// Returns a future that serves Temporal's API until the node stops.
-#[cfg(feature = "temporal")]
-fn serve_temporal(
+/// Returns a future that serves the port of a feature until the node stops.
+pub(crate) fn serve_port(
     core: &NodeLifecycle,
     gateway: &Arc<dyn GatewayNode>,
+    port: &FeaturePort,
     listener: TcpListener,
     mut settings: PortSettings,
 ) -> BoxFuture<'static, ()> {
-    settings.version = kvorum_tls::HttpVersion::Both;
-    let port = kvorum_temporal_server::TemporalApi::new(gateway.clone()).port();
-    kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
+    settings.version = HttpVersion::Both;
+    let handler = (port.handler)(gateway.clone());
+    kvorum_gateway::serve(listener, settings, handler, core.stopping.clone())
 }
 
 /// Returns the settings that the gRPC ports share. Their connections count towards one limit.
@@ -255,28 +276,26 @@ fn port_settings(core: &NodeLifecycle, files: FileBudget) -> PortSettings {
     PortSettings::new(core.security.acceptor.clone(), slots)
 }
 
-async fn bind_optional(
+pub(crate) fn not_built_in(name: &str) -> Error {
+    Error::invalid(format!(
+        "this program was built without the cargo feature `{name}`: omit --{name}, or use a complete build"
+    ))
+}
+
+/// Listens on the address of the optional port `name`, unless that would expose the node without TLS.
+pub(crate) async fn bind_port(
     config: &NodeConfig,
-    option: &str,
-    address: &Option<String>,
-    is_built_in: bool,
-) -> Result<Option<(TcpListener, SocketAddr)>> {
-    let Some(address) = address else {
-        return Ok(None);
-    };
-    if !is_built_in {
-        let feature = option.trim_start_matches('-');
-        return Err(Error::invalid(format!(
-            "this program was built without the cargo feature `{feature}`: omit {option}, or use a complete build"
-        )));
-    }
-    let (listener, addr) = bind(option, address).await?;
-    check_exposure(config, option, addr)?;
-    Ok(Some((listener, addr)))
+    name: &str,
+    address: &str,
+) -> Result<(TcpListener, SocketAddr)> {
+    let option = format!("--{name}");
+    let (listener, addr) = bind(&option, address).await?;
+    check_exposure(config, &option, addr)?;
+    Ok((listener, addr))
 }
 
 /// Listens on `address`, which is the value of `option`.
-pub(crate) async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
+async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
     let explain = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::InvalidInput => Error::invalid(format!(
             "invalid address {address:?} in {option}: give host:port ({error})"
@@ -318,6 +337,7 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
+    use crate::FEATURES;
     use kvorum_control_plane::membership::bootstrap::BootstrapPlan;
 
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -349,7 +369,7 @@ mod tests {
             listen: "127.0.0.1:0".into(),
             ..NodeConfig::new(directory.path())
         };
-        let node = Node::start(config).await.expect("started");
+        let node = Node::start(config, FEATURES).await.expect("started");
         let mut stream = TcpStream::connect(node.grpc_addr).await.expect("connected");
         stream.write_all(PREFACE_AND_SETTINGS).await.expect("sent");
         next_frame(&mut stream, SETTINGS_ACK)
@@ -381,9 +401,14 @@ mod tests {
             join: vec!["127.0.0.1:1".into()],
             ..NodeConfig::new(directory.path())
         };
-        let core = open(config, "127.0.0.1:2".into(), FileBudget::raise_limit())
-            .await
-            .expect("waiting");
+        let core = open(
+            config,
+            FEATURES,
+            "127.0.0.1:2".into(),
+            FileBudget::raise_limit(),
+        )
+        .await
+        .expect("waiting");
         std::fs::write(directory.path().join("rebuild.json"), "damaged").expect("written");
         let plan = BootstrapPlan::single(core.record());
         let assignment = plan

@@ -11,7 +11,7 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::changelog_client::ChangelogClient;
 use kvorum_protocol::v1::index_client::IndexClient;
 use kvorum_protocol::v1::kv_client::KvClient;
-use kvorum_server::{Node, NodeConfig};
+use kvorum_server::{FEATURES, Node, NodeConfig};
 use kvorum_types::limits;
 
 const ROWS: usize = 6;
@@ -24,7 +24,7 @@ async fn node_and_channel() -> (Node, Channel, Vec<bytes::Bytes>) {
         listen: "127.0.0.1:0".into(),
         ..NodeConfig::new(directory.path())
     };
-    let node = Node::start(config).await.expect("started");
+    let node = Node::start(config, FEATURES).await.expect("started");
     let client = node.client().await.expect("a client");
     let keys: Vec<bytes::Bytes> = (0..ROWS).map(|nth| format!("row/{nth}").into()).collect();
     for key in &keys {

@@ -28,8 +28,11 @@ mod deployments;
 
 mod namespace;
 
+mod command;
+
 use std::time::Duration;
 
+pub use command::TemporalSourceArgs;
 use kvorum_client::Client;
 use kvorum_types::Result;
 use namespace::NamespaceImport;

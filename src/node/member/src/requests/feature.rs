@@ -29,12 +29,14 @@ use kvorum_access::{AccessLevel, GrantScope, Permissions};
 use kvorum_client::Client;
 use kvorum_gateway::GrpcMethod;
 use kvorum_memory::MemoryLimit;
-use kvorum_protocol::convert::{FeatureOperations, printable};
+use kvorum_protocol::convert::printable;
+use kvorum_protocol::feature::FeatureOperations;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_two_phase_commit::TxnCommit;
+use kvorum_types::bugs::Bug;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, RequestId, Result};
 
@@ -54,6 +56,14 @@ pub trait Feature: Send + Sync + 'static {
         Self: Sized,
     {
         Vec::new()
+    }
+
+    /// Returns the feature's [injected bugs](kvorum_types::bugs).
+    fn injected_bugs() -> &'static [Bug]
+    where
+        Self: Sized,
+    {
+        &[]
     }
 
     /// The internal keys of the feature's rows. The default range is in the system shard, and is part of backups.
@@ -187,6 +197,14 @@ impl FeatureContext {
 pub struct SharedValues(Mutex<Vec<Box<dyn Any + Send>>>);
 
 impl SharedValues {
+    pub fn get<T: Any + Clone>(&self) -> Option<T> {
+        let values = self.0.lock();
+        values
+            .iter()
+            .find_map(|value| value.downcast_ref())
+            .cloned()
+    }
+
     pub fn get_or_create<T: Any + Clone + Send>(&self, create: impl FnOnce() -> T) -> T {
         let mut values = self.0.lock();
         if let Some(existing) = values.iter().find_map(|value| value.downcast_ref::<T>()) {
@@ -199,11 +217,12 @@ impl SharedValues {
     }
 }
 
-/// A line in the list of a node's features.
+/// A [`Feature`] in a registration.
 #[derive(Clone, Copy)]
 pub struct FeatureEntry {
     create: fn(Arc<FeatureContext>) -> Arc<dyn Feature>,
     pub methods: fn() -> Vec<GrpcMethod>,
+    pub injected_bugs: fn() -> &'static [Bug],
 }
 
 impl FeatureEntry {
@@ -211,6 +230,7 @@ impl FeatureEntry {
         Self {
             create: |node| Arc::new(F::new(node)),
             methods: F::methods,
+            injected_bugs: F::injected_bugs,
         }
     }
 }

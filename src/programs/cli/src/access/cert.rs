@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
 use kvorum_access::{NODE_USER, ROOT_USER, check_user_name};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
 use kvorum_tls::Authority;
 use kvorum_types::{Error, Result};
 
@@ -39,7 +39,7 @@ pub struct Args {
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// How long the certificate is valid, such as 90d. [default: 10 years for the CA, otherwise 1 year]
-    #[arg(long, global = true, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     lifetime: Option<Duration>,
     /// Replace an existing certificate and its key.
     #[arg(long, global = true)]

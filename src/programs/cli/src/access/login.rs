@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::admin;
-use crate::context::{CliContext, password_of};
-use crate::exit::{CliError, Exit};
+use kvorum_command::context::{CliContext, password_of};
+use kvorum_command::exit::{CliError, Exit};
 use kvorum_protocol::v1;
 use kvorum_types::Error;
 
@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(value_name = "USER")]
     name: String,
     /// How long the token is valid. The maximum is 30d.
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = kvorum_command::settings::duration)]
     lifetime: Duration,
 }
 

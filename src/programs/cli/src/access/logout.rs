@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use crate::admin;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::settings::variable;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::settings::variable;
 use kvorum_protocol::v1;
 use kvorum_types::Error;
 

@@ -8,10 +8,11 @@ pub mod user;
 
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::{admin, output};
+use crate::admin;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::access_client::AccessClient;
 use kvorum_protocol::v1::change_access_request::What;

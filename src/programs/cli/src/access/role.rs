@@ -5,10 +5,10 @@ use clap::builder::PossibleValuesParser;
 use serde_json::json;
 
 use super::grant_text;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::output;
 use kvorum_access::{AccessLevel, Grant, GrantScope};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_types::{Error, KeyRange, Result, tuple};

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
-use crate::output::Text;
-use crate::{admin, output};
+use crate::admin;
 use kvorum_access::KeyFingerprint;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
+use kvorum_command::output;
+use kvorum_command::output::Text;
 use kvorum_input_formats::lines::{LineReader, ReadError};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::change_access_request::What;

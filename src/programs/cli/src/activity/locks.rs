@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use serde_json::{Value, json};
 
 use super::warn_unreachable;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, OutputFormat, Text, cells, or_dash};
 use kvorum_client::{LockInfo, LockList};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, Text, cells, or_dash};
 use kvorum_types::Error;
 
 const EXAMPLES: &str = "\

@@ -4,7 +4,7 @@ pub mod hot_keys;
 pub mod locks;
 pub mod size;
 
-use crate::output;
+use kvorum_command::output;
 use kvorum_types::NodeId;
 
 /// Warns on standard error about nodes that didn't reply. `consequence` says what this means for the result.

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::objects::ObjectExt;
-use crate::output::Text;
 use kvorum_client::ScanOptions;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::ObjectExt;
+use kvorum_command::output::Text;
 
 const EXAMPLES: &str = "\
 Examples:

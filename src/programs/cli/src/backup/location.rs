@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use clap::builder::RangedU64ValueParser;
 
-use crate::{input, settings};
+use crate::input;
 use kvorum_backup_tool::{BackupLocation, DEFAULT_PARALLELISM, EncryptionKey};
+use kvorum_command::settings;
 use kvorum_types::Result;
 
 #[derive(clap::Args, Clone, Copy, Debug)]

@@ -16,12 +16,12 @@ use serde_json::json;
 use crate::backup::location::{LocationArgs, ParallelArgs};
 use crate::backup::show::progress_bars;
 use crate::cluster::recover;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
-use crate::output::Text;
 use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, VerifyReport,
 };
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
+use kvorum_command::output::Text;
 use kvorum_types::{Error, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -97,7 +97,7 @@ pub enum Command {
         #[command(flatten)]
         location: LocationArgs,
         /// Keep what is needed to restore any state of this period, such as 7d. The newest full backup is always kept.
-        #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+        #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
         keep: Duration,
         /// Only show what would be deleted.
         #[arg(long)]
@@ -122,7 +122,7 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
     match humantime::parse_rfc3339_weak(text) {
         Ok(time) if timestamp_at(time) == Timestamp::ZERO => Err(format!(
             "no backup covers this time, because timestamps begin after {}: see `kvorum backup list`",
-            crate::output::time(Timestamp::UNIX_OFFSET_MS)
+            kvorum_command::output::time(Timestamp::UNIX_OFFSET_MS)
         )),
         Ok(time) => Ok(timestamp_at(time)),
         Err(error) => Err(format!(

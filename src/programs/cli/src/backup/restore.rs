@@ -2,10 +2,10 @@
 
 use crate::backup::location::{LocationArgs, ParallelArgs};
 use crate::backup::{show, timestamp};
-use crate::context::CliContext;
-use crate::exit::CliError;
 use crate::input;
 use kvorum_backup_tool::RestoreOptions;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::CliError;
 use kvorum_types::Timestamp;
 
 #[derive(clap::Args, Debug)]

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::location::{LocationArgs, ParallelArgs};
 use super::show;
-use crate::context::CliContext;
-use crate::exit::CliError;
 use crate::serve::stop_on_signals;
 use kvorum_backup_tool::{BackupKind, BackupLocation, ScheduleOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::CliError;
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,16 +19,16 @@ pub struct Args {
     #[command(flatten)]
     location: LocationArgs,
     /// The time between two backups. The cluster keeps the changes since the last one, whatever its retention is.
-    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = kvorum_command::settings::duration)]
     every: Duration,
     /// The time between two full backups. All other backups are incremental.
-    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = kvorum_command::settings::duration)]
     full_every: Duration,
     /// Keep what is needed to restore any state of this period, and delete older backups. [default: keep all]
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     keep: Option<Duration>,
     /// If this process stops, how long the cluster still keeps the changes after the next backup was due.
-    #[arg(long, value_name = "TIME", default_value = "3d", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", default_value = "3d", value_parser = kvorum_command::settings::duration)]
     protect_for: Duration,
     /// Create and prune backups once, and exit. Use this with cron, and set --every to the interval of the job.
     #[arg(long)]

@@ -6,15 +6,15 @@ use indicatif::{HumanDuration, ProgressBar};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, Text, cells, or_dash};
-use crate::progress::{self, Unit};
 use kvorum_backup_tool::{
     BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
     RestoreOptions, RestoreReport,
 };
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, Text, cells, or_dash};
+use kvorum_command::progress::{self, Unit};
 use kvorum_types::Timestamp;
 
 /// The interval of the lines that replace a progress bar if there is no terminal.

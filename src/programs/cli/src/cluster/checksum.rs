@@ -12,11 +12,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::admin;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, cells};
-use crate::progress::{self, Unit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, cells};
+use kvorum_command::progress::{self, Unit};
 use kvorum_protocol::v1::{ChecksumRequest, GetMapReply, Node, ReplicaChecksum};
 use kvorum_types::{Error, Result};
 
@@ -40,7 +40,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
 pub struct Args {
     /// Wait until all replicas of each shard have applied the same log index, but no longer than TIME.
     /// Without TIME, the limit is 30s.
-    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = kvorum_command::settings::duration)]
     wait: Option<Duration>,
 }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::admin;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::output::{self, Text, cells, or_dash};
-use crate::progress::{self, Unit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output::{self, Text, cells, or_dash};
+use kvorum_command::progress::{self, Unit};
 use kvorum_protocol::v1::{CompactReply, CompactRequest, GetMapReply, Node};
 use kvorum_types::{Error, Result};
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::output::{self, Text};
+use kvorum_command::output::{self, Text};
 use kvorum_protocol::v1::{GetPlacementReply, ShardCopy};
 
 pub fn of_shard(placement: &GetPlacementReply, shard: u64) -> Vec<&ShardCopy> {

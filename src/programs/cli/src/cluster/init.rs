@@ -8,11 +8,11 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::cluster::split_keys;
-use crate::context::{CliContext, check_address};
-use crate::exit::{CliError, Exit};
-use crate::output::Text;
 use crate::records::{CsvArgs, FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
+use kvorum_command::context::{CliContext, check_address};
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output::Text;
 use kvorum_protocol::v1::{InitReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{Error, Result, tuple};

@@ -1,5 +1,6 @@
 //! `kvorum cluster`: bootstrap a cluster, run one on this machine, or change its nodes.
 
+mod bounds;
 pub mod checksum;
 pub mod compact;
 mod copies;
@@ -17,8 +18,8 @@ pub mod supervise;
 
 use clap::Subcommand;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 use kvorum_protocol::v1::NodeState;
 
 #[derive(Subcommand, Debug)]

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 
 use crate::admin;
 use crate::cluster::copies;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
-use crate::progress;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, Text, cells, or_dash, print_line};
+use kvorum_command::progress;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{
@@ -72,7 +72,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
     /// How long a node must be down before its replicas are replaced, such as `5m`; at least `5s`.
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     grace: Option<Duration>,
     /// The maximum number of shards whose replicas are moved or replaced at the same time. 0 pauses
     /// these changes, automatic splits and merges, and the balancing of leaders.

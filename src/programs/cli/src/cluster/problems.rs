@@ -1,6 +1,6 @@
 //! The problems of a whole cluster, as `kvorum status` and `kvorum doctor` show them.
 
-use crate::output::Text;
+use kvorum_command::output::Text;
 use kvorum_health::{Problem, ProblemKind, node_down};
 use kvorum_protocol::convert::problem_to_proto;
 use kvorum_protocol::v1::{GetStatusReply, Node, NodeProblem};

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::fields;
-use crate::output::{self, cells};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::fields;
+use kvorum_command::output::{self, cells};
 use kvorum_types::Timestamp;
 
 const EXAMPLES: &str = "\

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::Text;
-use crate::progress::{self, Unit};
-use crate::{confirm, output};
+use super::bounds;
+use crate::confirm;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output;
+use kvorum_command::output::Text;
+use kvorum_command::progress::{self, Unit};
 use kvorum_server::{RangeSource, SurvivingData};
 use kvorum_types::{Error, KeyRange, NodeId, Timestamp};
 
@@ -191,10 +193,10 @@ pub fn warnings(data: &SurvivingData) -> Vec<String> {
 /// Returns the start and the end of a range, as text.
 fn bounds(range: &KeyRange) -> [String; 2] {
     let end = match &range.end {
-        Some(end) => output::shard_bound(end, false),
+        Some(end) => bounds::shard_bound(end, false),
         None => "(end)".to_owned(),
     };
-    [output::shard_bound(&range.start, false), end]
+    [bounds::shard_bound(&range.start, false), end]
 }
 
 fn plan_text(data: &SurvivingData) -> Text {

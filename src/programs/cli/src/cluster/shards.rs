@@ -6,16 +6,18 @@ use std::time::Instant;
 use itertools::Itertools;
 use serde_json::{Value, json};
 
+use super::bounds;
 use crate::cluster::copies;
 use crate::cluster::placement::{
     POLL_INTERVAL, STUCK_TIMEOUT, change, get, print_steps, step_json, step_text,
 };
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
-use crate::{input, progress};
+use crate::input;
 use kvorum_client::ShardInfo;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output::{self, OutputFormat, Text, cells, or_dash, print_line};
+use kvorum_command::progress;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
@@ -168,7 +170,7 @@ pub async fn list(context: &CliContext, args: ListArgs) -> Result<Exit, CliError
         let replicas = voters.chain(learners).join(",");
         let state = state_text(shard, &placement);
         let [from, to, keyspace, leader] =
-            output::shard_cells(&range_of(shard), shard.leader, context.hex);
+            bounds::shard_cells(&range_of(shard), shard.leader, context.hex);
         let size = output::mebibytes(shard.size_bytes);
         let rate = or_dash(shard.requests_per_s);
         table.add_row(cells![

@@ -46,7 +46,7 @@ fn even_boundaries(alphabet: &str, parts: usize) -> impl Iterator<Item = String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output;
+    use kvorum_command::output;
     use kvorum_types::limits::MAX_SHARDS;
 
     #[test]

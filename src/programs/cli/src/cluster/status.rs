@@ -7,12 +7,13 @@ use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::bounds;
 use crate::admin;
 use crate::cluster::{placement, problems};
-use crate::context::CliContext;
-use crate::exit::{self, CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, Text, cells, or_dash};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{self, CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, Text, cells, or_dash};
 use kvorum_health::ProblemKind;
 use kvorum_placement::tolerated_failures;
 use kvorum_protocol::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
@@ -361,7 +362,7 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>], hex: bool) -> Te
     for placement in &map.shards {
         let shard = placement.shard.clone().unwrap_or_default();
         let range = KeyRange::new(shard.start, shard.end);
-        let [from, to, keyspace, leader] = output::shard_cells(&range, placement.leader, hex);
+        let [from, to, keyspace, leader] = bounds::shard_cells(&range, placement.leader, hex);
         shards.add_row(cells![
             shard.id,
             from,

@@ -10,9 +10,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::context::CliContext;
-use crate::exit::file_error;
-use crate::{admin, output};
+use crate::admin;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::file_error;
+use kvorum_command::output;
 use kvorum_launcher::{NodeOptions, Process, Signal, log_tail};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::GetStatusReply;

@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
 use kvorum_client::Expiry;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     max: Option<i64>,
     /// Let the counter expire after this time, unless it already has an expiry.
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     ttl: Option<std::time::Duration>,
 }
 

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::{input, output};
+use crate::input;
 use kvorum_client::CasResult;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output;
 use kvorum_types::{Expect, Result, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -37,7 +38,7 @@ pub struct Args {
     #[arg(long)]
     delete: bool,
     /// Let the new value expire after this time, from 1ms to 100 years.
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration, conflicts_with = "delete")]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration, conflicts_with = "delete")]
     ttl: Option<std::time::Duration>,
     #[command(flatten)]
     expect: ExpectArgs,

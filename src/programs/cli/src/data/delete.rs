@@ -4,11 +4,12 @@ use std::ffi::OsString;
 
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::fields;
-use crate::{confirm, input, output, progress};
+use crate::{confirm, input};
 use kvorum_client::{Client, ScanOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::fields;
+use kvorum_command::{output, progress};
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 const EXAMPLES: &str = "\

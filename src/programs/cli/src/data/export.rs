@@ -8,11 +8,12 @@ use clap::ValueEnum;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::ObjectExt;
-use crate::{input, output, progress, records};
+use crate::{input, records};
 use kvorum_client::{Client, Row, Scan, ScanOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::ObjectExt;
+use kvorum_command::{output, progress};
 use kvorum_input_formats::json::EXPORT_FAILED;
 use kvorum_types::{Error, Result, Timestamp, escape_controls};
 

@@ -5,13 +5,13 @@ use std::io::Write;
 
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, OutputFormat, print_line};
 use crate::reads::ReadArgs;
 use kvorum_client::ReadResult;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, print_line};
 use kvorum_types::Timestamp;
 
 const EXAMPLES: &str = "\

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::output::{self, Text, cells, duration};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output::{self, Text, cells, duration};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -29,7 +29,7 @@ pub enum Command {
     /// Create a lease, and print its ID.
     Grant {
         /// The time to live, such as 10s or 2h. The minimum is 1s.
-        #[arg(value_parser = crate::settings::duration)]
+        #[arg(value_parser = kvorum_command::settings::duration)]
         ttl: Duration,
     },
     /// Renew a lease regularly, until this command is stopped or the lease is lost.

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::objects::fields;
 use kvorum_client::{Expiry, LeaseId, PutResult};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::fields;
 use kvorum_protocol::validate;
 
 const EXAMPLES: &str = "\
@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
     /// Delete the key after this time, from 1ms to 100 years. A later put replaces the time.
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration, conflicts_with = "lease")]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration, conflicts_with = "lease")]
     ttl: Option<std::time::Duration>,
 }
 

@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat};
+use crate::input;
 use crate::reads::{self, ReadArgs};
-use crate::{input, objects};
 use kvorum_client::{Row, ScanOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects;
+use kvorum_command::output::{self, OutputFormat};
 use kvorum_types::{Result, Timestamp};
 
 const EXAMPLES: &str = "\

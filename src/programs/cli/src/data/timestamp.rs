@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 
 pub const EXAMPLES: &str = "\
 Examples:

@@ -12,11 +12,11 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::admin;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, Text, cells};
 use crate::records::{RecordReader, SourceArgs};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, Text, cells};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row};
 use kvorum_types::codec::keyspace;

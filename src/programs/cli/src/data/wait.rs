@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::{input, output};
+use crate::input;
 use kvorum_client::{Client, KeyWait};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output;
 use kvorum_types::{Error, Result, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -36,7 +37,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "seen")]
     exists: bool,
     /// Stop after this time, even while the cluster is unavailable. [default: no limit]
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     timeout: Option<Duration>,
 }
 

@@ -9,7 +9,7 @@ use flate2::write::GzEncoder;
 use serde_json::Value;
 
 use crate::admin;
-use crate::context::CliContext;
+use kvorum_command::context::CliContext;
 use kvorum_protocol::v1::{
     GetDiagnosticsReply, GetDiagnosticsRequest, GetMapReply, GetStatusReply, Node,
 };

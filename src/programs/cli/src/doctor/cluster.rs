@@ -7,12 +7,12 @@ use super::probe::probe_shards;
 use crate::admin;
 use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
-use crate::context::CliContext;
 use kvorum_client::Client;
 use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag,
     MAX_PAUSED_SAGAS,
 };
+use kvorum_command::context::CliContext;
 use kvorum_health::{Problem, ProblemKind, QUORUM_FIX};
 use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
 use kvorum_types::{Error, ErrorKind, Result};

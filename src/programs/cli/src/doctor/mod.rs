@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::cluster::problems::{self, ReportedProblem};
-use crate::context::CliContext;
 use crate::doctor::cluster::Diagnosis;
-use crate::exit::{CliError, Exit, file_error};
-use crate::objects::ObjectExt;
-use crate::output::Text;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
+use kvorum_command::objects::ObjectExt;
+use kvorum_command::output::Text;
 use kvorum_server::http::problem_json;
 use kvorum_server::{DirectoryReport, check_directory};
 use kvorum_types::Result;
@@ -76,7 +76,8 @@ fn to_json(reported: &ReportedProblem) -> Value {
 }
 
 fn examine_directory(directory: &Path) -> Result<Diagnosis> {
-    let spinner = crate::progress::spinner("verifying all rows and the Raft log".to_owned());
+    let spinner =
+        kvorum_command::progress::spinner("verifying all rows and the Raft log".to_owned());
     spinner.enable_steady_tick(std::time::Duration::from_millis(200));
     let DirectoryReport {
         problems, summary, ..

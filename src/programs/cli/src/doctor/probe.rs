@@ -30,7 +30,7 @@ pub struct ProbeReport {
 /// Probes the shards that contain user keys, until one of them fails.
 pub async fn probe_shards(client: &Client, map: &GetMapReply) -> ProbeReport {
     let probes: Vec<ShardProbe> = map.shards.iter().filter_map(ShardProbe::of).collect();
-    let progress = crate::progress::spinner(format!("writing to {} shards", probes.len()));
+    let progress = kvorum_command::progress::spinner(format!("writing to {} shards", probes.len()));
     let run = async |probe: ShardProbe| (probe.run(client).await, probe);
     let mut results = futures::stream::iter(probes)
         .map(run)

@@ -16,30 +16,28 @@
 mod batcher;
 #[cfg(feature = "etcd")]
 mod etcd;
-#[cfg(feature = "temporal")]
-mod temporal;
+mod sources;
 mod window;
 
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-#[cfg(any(feature = "etcd", feature = "temporal"))]
-use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
 use itertools::Itertools;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
-use crate::context::{self, CliContext};
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
 use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
-use crate::{output, progress};
 use batcher::{Batcher, MAX_BATCH_RECORDS, RUN_RECORDS};
 use kvorum_client::{Batch, BatchResult, Client};
+use kvorum_command::context::{self, CliContext};
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::{output, progress};
 use kvorum_routing::calls::index_pacer::IndexPacer;
 use kvorum_types::{Error, ErrorKind, Result, ShardId, Timestamp};
+use sources::FeatureSource;
 use window::InFlightWindow;
 
 /// The approximate memory limit for records that have been read but not written, in bytes.
@@ -50,28 +48,6 @@ const READ_AHEAD: usize = 2;
 const MAX_CHUNK_RECORDS: usize = 128;
 /// A chunk is sent when its keys and values have this size, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 * 1024;
-
-/// The options that replace the file.
-#[cfg(any(feature = "etcd", feature = "temporal"))]
-const OTHER_SOURCES: &[&str] = &[
-    #[cfg(feature = "etcd")]
-    "from_etcd",
-    #[cfg(feature = "etcd")]
-    "from_etcd_snapshot",
-    #[cfg(feature = "temporal")]
-    "from_temporal",
-];
-
-/// Lets the user omit the file if there is another source. `SourceArgs` still needs a value, so it gets an unused one.
-#[cfg(any(feature = "etcd", feature = "temporal"))]
-fn optional_with_other_sources(file: clap::Arg) -> clap::Arg {
-    let placeholders = OTHER_SOURCES
-        .iter()
-        .map(|id| (*id, ArgPredicate::IsPresent, "-"));
-    file.required(false)
-        .required_unless_present_any(OTHER_SOURCES.iter().copied())
-        .default_value_ifs(placeholders)
-}
 
 const EXAMPLES: &str = "\
 Examples:
@@ -108,10 +84,7 @@ Exit code 1: some lines were skipped (with --on-error skip), or something in Tem
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
-#[cfg_attr(
-    any(feature = "etcd", feature = "temporal"),
-    command(mut_arg("file", optional_with_other_sources))
-)]
+#[command(mut_arg("file", sources::optional_with_other_sources))]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
@@ -127,9 +100,8 @@ pub struct Args {
     /// How long to retry a write while the cluster is unavailable. The maximum is 5m.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = context::deadline)]
     retry_timeout: Duration,
-    #[cfg(feature = "temporal")]
     #[command(flatten)]
-    temporal: temporal::TemporalSourceArgs,
+    feature: FeatureSource,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -155,9 +127,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if !args.etcd.from_etcd.is_empty() || args.etcd.from_etcd_snapshot.is_some() {
         return etcd::run(context, args.etcd, &args.source.prefix, args.retry_timeout).await;
     }
-    #[cfg(feature = "temporal")]
-    if args.temporal.from_temporal.is_some() {
-        return Box::pin(temporal::run(context, args.temporal, args.retry_timeout)).await;
+    if let FeatureSource::Selected(source, matches) = args.feature {
+        return (source.run)(context, matches, args.retry_timeout).await;
     }
 
     // Open the file first, so that its errors are reported even if the cluster is unreachable.

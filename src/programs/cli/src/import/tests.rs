@@ -48,8 +48,7 @@ impl File {
         Args {
             #[cfg(feature = "etcd")]
             etcd: Default::default(),
-            #[cfg(feature = "temporal")]
-            temporal: Default::default(),
+            feature: FeatureSource::None,
             source,
             on_error: BadLinePolicy::Stop,
             in_flight: 16,

@@ -2,11 +2,11 @@
 
 use itertools::Itertools;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects;
-use crate::output::{self, OutputFormat, print_line, row_line};
 use kvorum_client::JsonValue;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects;
+use kvorum_command::output::{self, OutputFormat, print_line, row_line};
 
 const EXAMPLES: &str = "\
 Examples:

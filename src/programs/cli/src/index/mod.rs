@@ -16,12 +16,12 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::objects::ObjectExt;
-use crate::output::{self, OutputFormat, Text};
-use crate::progress::{self, Unit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::ObjectExt;
+use kvorum_command::output::{self, OutputFormat, Text};
+use kvorum_command::progress::{self, Unit};
 use kvorum_types::KeyPrefix;
 use kvorum_types::{Error, ErrorKind, Result};
 

@@ -3,12 +3,12 @@
 use serde_json::json;
 
 use super::show::{dead_letter_json, dead_letters_text};
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, BufferedOutput, OutputFormat, Text};
 use crate::reads::ReadArgs;
 use kvorum_client::{Freshness, IndexQuery, JsonValue, QueryItem, QueryPage};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt, fields};
+use kvorum_command::output::{self, BufferedOutput, OutputFormat, Text};
 use kvorum_types::{Error, ReadAt, Timestamp};
 
 const EXAMPLES: &str = "\

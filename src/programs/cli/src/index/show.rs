@@ -3,8 +3,8 @@
 use itertools::Itertools;
 use serde_json::{Value, json};
 
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, Text, cells, or_dash};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, Text, cells, or_dash};
 use kvorum_protocol::v1::{
     DeadLetter, IndexProgress, IndexRecord, IndexSpec, IndexStatus, IndexVersion,
 };

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{Text, line_bytes};
 use kvorum_client::{Client, ScanOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{Text, line_bytes};
 use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
 use kvorum_protocol::convert;
 use kvorum_routing::calls::index::IndexDump;

@@ -7,8 +7,8 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::Value;
 
-use crate::exit::file_error;
-use crate::settings::variable;
+use kvorum_command::exit::file_error;
+use kvorum_command::settings::variable;
 use kvorum_tls::TlsFiles;
 use kvorum_types::{Error, Result, error_chain};
 

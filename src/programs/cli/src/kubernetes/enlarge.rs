@@ -5,8 +5,8 @@
 use serde_json::json;
 
 use super::api::KubernetesApi;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = super::EXAMPLES)]

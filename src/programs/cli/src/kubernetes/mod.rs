@@ -9,9 +9,9 @@ mod zone;
 
 use clap::Subcommand;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use api::KubernetesApi;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
 
 const EXAMPLES: &str = "\
 Examples:

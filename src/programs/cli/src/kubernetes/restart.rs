@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::api::KubernetesApi;
 use super::init::probe;
 use crate::cluster::placement;
-use crate::context::CliContext;
+use kvorum_command::context::CliContext;
 use kvorum_protocol::v1::GetPlacementReply;
 use kvorum_types::Result;
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::api::KubernetesApi;
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
 use kvorum_types::Error;
 
 #[derive(clap::Args, Debug)]

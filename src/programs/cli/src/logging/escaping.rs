@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::output::{self, Text};
+use kvorum_command::output::{self, Text};
 use kvorum_types::escape_controls;
 
 /// Escapes the output of a formatter of events, or of a formatter of fields. The text format wraps only the latter, which

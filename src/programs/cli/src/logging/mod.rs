@@ -9,7 +9,6 @@ pub mod traces;
 
 use std::io::IsTerminal;
 
-use clap::ValueEnum;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::DefaultFields;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -19,21 +18,14 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::logging::escaping::Escaped;
 use crate::logging::recent_log::RecentLog;
 use crate::logging::traces::TraceExporter;
-
-/// The format of the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum LogFormat {
-    /// One line per event.
-    Text,
-    /// One JSON object per event.
-    Json,
-}
+use kvorum_command::context::LogFormat;
 
 /// Starts logging. `KVORUM_LOG` sets the levels, as in `info` or `kvorum=debug,openraft=warn`.
 pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
-    let chosen = crate::settings::variable("KVORUM_LOG").and_then(|levels| {
-        let warn =
-            |error: &_| crate::output::note(format!("warning: KVORUM_LOG is ignored: {error}"));
+    let chosen = kvorum_command::settings::variable("KVORUM_LOG").and_then(|levels| {
+        let warn = |error: &_| {
+            kvorum_command::output::note(format!("warning: KVORUM_LOG is ignored: {error}"))
+        };
         parse_levels(&levels).inspect_err(warn).ok()
     });
     let filter = chosen.unwrap_or_else(|| EnvFilter::new("kvorum=info,openraft=error,warn"));

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::ValueEnum;
 
-use crate::exit::file_error;
-use crate::output;
 use keys::{KeyElementType, RecordId, RecordKeys};
+use kvorum_command::exit::file_error;
+use kvorum_command::output;
 use kvorum_input_formats::array::ArrayReader;
 pub use kvorum_input_formats::lines::BadLine;
 use kvorum_input_formats::lines::{Line, LineReader, ReadError, ReadResult, bad_line};

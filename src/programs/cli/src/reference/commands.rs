@@ -6,13 +6,13 @@ use clap::{Arg, Command};
 use itertools::Itertools;
 
 use super::{help, syntax};
-use crate::help::GROUPS;
+use crate::help::groups;
 
 pub fn render(root: &Command) -> String {
     let mut page = CommandsPage::default();
     page.add_contents();
     page.add_section("kvorum", root);
-    for name in GROUPS.iter().flat_map(|group| group.commands) {
+    for name in groups().flat_map(|group| group.commands) {
         page.add_tree("kvorum", root.find_subcommand(name).unwrap());
     }
     page.paragraphs.join("\n\n")
@@ -28,7 +28,7 @@ struct CommandsPage {
 impl CommandsPage {
     fn add_contents(&mut self) {
         let mut table = "| Purpose | Commands |\n| --- | --- |".to_owned();
-        for group in GROUPS {
+        for group in groups() {
             let links = group
                 .commands
                 .iter()

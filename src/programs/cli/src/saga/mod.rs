@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
 use crate::input;
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, Text, cells, print_line, stdout};
 use kvorum_client::{Client, StepResolution};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, Text, cells, print_line, stdout};
 use kvorum_definitions::saga::limits::MAX_SAGA_DEFINITION_BYTES;
 use kvorum_protocol::v1::{SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
@@ -190,7 +190,7 @@ pub struct ListArgs {
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
     attributes: Vec<(String, String)>,
     /// Only sagas that were started within the last TIME, such as 10m, 2h or 30d.
-    #[arg(long, value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", value_parser = kvorum_command::settings::duration)]
     since: Option<std::time::Duration>,
     /// The maximum number of sagas. Lists the most recently started sagas, newest first. Without this option,
     /// the order is undefined.

@@ -6,12 +6,12 @@ use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
 use crate::input::{self, pair};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, cells};
 use kvorum_client::Client;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, cells};
 use kvorum_protocol::v1::{SagaSchedule, SagaStart};
 use kvorum_saga_core::OverlapPolicy;
 

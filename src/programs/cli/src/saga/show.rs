@@ -3,8 +3,8 @@
 use itertools::Itertools;
 use serde_json::Value;
 
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, Text, time};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, Text, time};
 use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
 use kvorum_protocol::v1::{SagaDefinition, SagaHistoryEntry, SagaStepView, SagaTaskView, SagaView};
 

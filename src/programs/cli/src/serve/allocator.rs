@@ -57,7 +57,7 @@ pub fn restart_with_settings(memory_mib: Option<u64>) {
         return;
     }
     let error = restart(&settings);
-    crate::output::note(format!(
+    kvorum_command::output::note(format!(
         "warning: can't configure the allocators ({error}); the node may use more memory than --memory-mib"
     ));
 }

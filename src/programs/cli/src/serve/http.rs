@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetDiagnosticsReply;
 use kvorum_server::http::{self, HttpPort, NodeHandle};
-use kvorum_server::{Node, NodeConfig, check_exposure, node_names};
+use kvorum_server::{FEATURES, Node, NodeConfig, check_exposure, node_names};
 use kvorum_tls::Acceptor;
 use kvorum_types::{Error, Result};
 
@@ -21,10 +21,6 @@ const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DURATION_BUCKETS_S: [f64; 15] = [
     0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
-];
-/// Tasks of workflows can wait much longer than requests.
-const WAIT_BUCKETS_S: [f64; 11] = [
-    0.005, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0,
 ];
 
 /// The HTTP listeners. They start before the node, so that health checks already work while the node is starting.
@@ -59,6 +55,7 @@ impl HttpListeners {
                 node: node.clone(),
                 tls,
                 metrics: metrics.clone(),
+                features: FEATURES,
                 only_probes: false,
             };
             tasks.spawn(port.serve(listener, stop.clone()));
@@ -70,6 +67,7 @@ impl HttpListeners {
                 node: node.clone(),
                 tls: None,
                 metrics: metrics.clone(),
+                features: FEATURES,
                 only_probes: true,
             };
             tasks.spawn(port.serve(listener, stop.clone()));
@@ -149,11 +147,16 @@ async fn bind(address: &str, option: &str) -> Result<(TcpListener, SocketAddr)> 
 
 fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     let durations = Matcher::Suffix("_seconds".into());
-    let waits = Matcher::Prefix("kvorum_workflow_".into());
-    PrometheusBuilder::new()
-        .set_buckets_for_metric(durations, &DURATION_BUCKETS_S)?
-        .set_buckets_for_metric(waits, &WAIT_BUCKETS_S)?
-        .install_recorder()
+    let mut builder =
+        PrometheusBuilder::new().set_buckets_for_metric(durations, &DURATION_BUCKETS_S)?;
+    for buckets in FEATURES
+        .iter()
+        .flat_map(|feature| feature.histogram_buckets)
+    {
+        builder = builder
+            .set_buckets_for_metric(Matcher::Prefix(buckets.prefix.into()), buckets.bounds)?;
+    }
+    builder.install_recorder()
 }
 
 /// Installs the recorder, and starts the task that maintains it.

@@ -10,13 +10,15 @@ use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{CliContext, TlsArgs, check_address};
-use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
-use crate::settings::{self, variable};
 use crate::version::BuildInfo;
 use kvorum_client::TlsFiles;
-use kvorum_server::{Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart};
+use kvorum_command::context::{CliContext, TlsArgs, check_address};
+use kvorum_command::exit::{CliError, Exit, file_error};
+use kvorum_command::settings::{self, variable};
+use kvorum_server::{
+    EtcdSettings, FEATURES, Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart,
+};
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_DATA: &str = "./kvorum-data";
@@ -96,7 +98,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_ETCD_QUOTA_MIB", value_name = "MIB")]
     etcd_quota_mib: Option<u64>,
     /// The interval of progress notifications for etcd's idle watchers. At least 100ms. [default: 10m]
-    #[arg(long, env = "KVORUM_ETCD_PROGRESS_INTERVAL", value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, env = "KVORUM_ETCD_PROGRESS_INTERVAL", value_name = "TIME", value_parser = settings::duration)]
     #[serde(deserialize_with = "duration")]
     etcd_progress_interval: Option<Duration>,
     /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
@@ -125,12 +127,12 @@ pub struct Args {
     zone: Option<String>,
     /// For slow or unsteady networks: a node that is silent for almost this long loses its leaderships. From 1s to 10s.
     /// Use the same value on all nodes. [default: 1s]
-    #[arg(long, env = "KVORUM_ELECTION_TIMEOUT", value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, env = "KVORUM_ELECTION_TIMEOUT", value_name = "TIME", value_parser = settings::duration)]
     #[serde(deserialize_with = "duration")]
     election_timeout: Option<Duration>,
     /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
     /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
-    #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = settings::duration)]
     #[serde(deserialize_with = "duration")]
     changelog_retention: Option<Duration>,
     /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
@@ -141,7 +143,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_PROTECTED_MIB", value_name = "MIB")]
     protected_mib: Option<u64>,
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
-    #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = settings::duration)]
     #[serde(deserialize_with = "duration")]
     compare_interval: Option<Duration>,
     /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 384. [default: a
@@ -188,7 +190,7 @@ pub struct Args {
     #[arg(long, env = "KVORUM_MAX_REQUESTS", value_name = "N")]
     max_requests: Option<u32>,
     /// Log requests that take at least this long, with the reason. [default: 1s]
-    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = crate::settings::duration)]
+    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = settings::duration)]
     #[serde(deserialize_with = "duration")]
     slow_request: Option<Duration>,
     /// With --otlp-endpoint: the share of requests to trace, from 0 to 1, in addition to those that their clients
@@ -200,7 +202,7 @@ pub struct Args {
     #[serde(skip)]
     config: Option<PathBuf>,
     /// For tests: let shards hibernate when no client has used them for this long. [default: 10s]
-    #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = crate::settings::duration, hide = true)]
+    #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = settings::duration, hide = true)]
     #[serde(skip)]
     hibernate_after: Option<Duration>,
     /// Stop cleanly at the end of standard input, so that the node also stops if its supervisor crashes.
@@ -261,6 +263,27 @@ impl ServeSettings {
             check_memory_mib(memory_mib)?;
         }
         let max_cluster_version = args.max_cluster_version.or(file.max_cluster_version);
+        let ports = [
+            ("etcd", args.etcd.or(file.etcd)),
+            ("temporal", args.temporal.or(file.temporal)),
+        ]
+        .into_iter()
+        .filter_map(|(name, address)| Some((name, address?)));
+
+        let etcd = EtcdSettings {
+            prefix: args
+                .etcd_prefix
+                .or(file.etcd_prefix)
+                .unwrap_or_default()
+                .into(),
+            cors: settings::list(args.etcd_cors.or(file.etcd_cors)),
+            quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
+            progress_interval: args
+                .etcd_progress_interval
+                .or(file.etcd_progress_interval)
+                .unwrap_or(EtcdSettings::default().progress_interval),
+        };
+        default.feature_settings.insert(etcd);
 
         let node = NodeConfig {
             listen: args
@@ -268,20 +291,8 @@ impl ServeSettings {
                 .or(file.listen)
                 .unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
             advertise: args.advertise.or(file.advertise),
-            temporal: args.temporal.or(file.temporal),
-            etcd: args.etcd.or(file.etcd),
-            etcd_prefix: args
-                .etcd_prefix
-                .or(file.etcd_prefix)
-                .unwrap_or_default()
-                .into(),
-            etcd_cors: settings::list(args.etcd_cors.or(file.etcd_cors)),
-            etcd_quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
+            ports: ports.collect(),
             node_names: settings::list(args.node_names.or(file.node_names)),
-            etcd_progress_interval: args
-                .etcd_progress_interval
-                .or(file.etcd_progress_interval)
-                .unwrap_or(default.etcd_progress_interval),
             join: settings::list(args.join.or(file.join)),
             rejoin: args.rejoin || file.rejoin,
             rejoin_unless: args.rejoin_unless.or(file.rejoin_unless),
@@ -329,18 +340,20 @@ impl ServeSettings {
 
     fn check(&self) -> Result<()> {
         let node = &self.node;
+        let etcd: EtcdSettings = node.settings();
 
         check_address(&node.listen, "--listen")?;
         for (option, address) in [
             ("--advertise", &node.advertise),
             ("--http", &self.http),
             ("--probes", &self.probes),
-            ("--temporal", &node.temporal),
-            ("--etcd", &node.etcd),
         ] {
             if let Some(address) = address {
                 check_address(address, option)?;
             }
+        }
+        for (name, address) in &node.ports {
+            check_address(address, &format!("--{name}"))?;
         }
         for address in &node.join {
             check_address(address, "--join")?;
@@ -355,7 +368,7 @@ impl ServeSettings {
             ),
             (
                 "--etcd-progress-interval",
-                node.etcd_progress_interval,
+                etcd.progress_interval,
                 MIN_PROGRESS_INTERVAL,
             ),
         ] {
@@ -363,7 +376,7 @@ impl ServeSettings {
         }
 
         check_not_zero("--changelog-mib", Some(node.changelog.size_bytes))?;
-        check_not_zero("--etcd-quota-mib", node.etcd_quota_bytes)?;
+        check_not_zero("--etcd-quota-mib", etcd.quota_bytes)?;
         check_not_zero("--max-disk-mib", node.max_disk_bytes)?;
         check_not_zero("--min-free-disk-mib", node.min_free_disk_bytes)?;
         check_not_zero(
@@ -378,8 +391,8 @@ impl ServeSettings {
                 node.trace_ratio
             )));
         }
-        kvorum_protocol::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
-        crate::input::check_plain_prefix("--etcd-prefix", &node.etcd_prefix)?;
+        kvorum_protocol::validate::bound("--etcd-prefix", &etcd.prefix)?;
+        crate::input::check_plain_prefix("--etcd-prefix", &etcd.prefix)?;
         check_cluster_version(node.max_cluster_version)
     }
 }
@@ -440,7 +453,7 @@ fn check_cluster_version(version: ClusterVersion) -> Result<()> {
 /// Deserializes a duration with its unit, such as `90m`.
 fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(from)?;
-    crate::settings::duration(&text)
+    settings::duration(&text)
         .map(Some)
         .map_err(serde::de::Error::custom)
 }
@@ -524,13 +537,13 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
     // A node that must be rebuilt records this in its data directory, and stops. The rebuild continues at the next start.
     // If the record is there already, this process is that next start.
     let was_restarted = needs_restart(&data_dir);
-    let node = Node::start(config).await.inspect_err(|error| {
+    let node = Node::start(config, FEATURES).await.inspect_err(|error| {
         // If the last restart has not helped, another one wouldn't either.
         if !was_restarted {
             restart_for_rebuild(&data_dir, error);
         }
     })?;
-    tracing::info!(grpc = %node.grpc_addr, %http, etcd = node.etcd_addr.map(display), temporal = node.temporal_addr.map(display), tls, memory_mib, "the node has started");
+    tracing::info!(grpc = %node.grpc_addr, %http, etcd = node.port_addrs.get("etcd").map(display), temporal = node.port_addrs.get("temporal").map(display), tls, memory_mib, "the node has started");
     listeners.set_node(&node);
 
     // Serve until a signal arrives or the node fails.
@@ -568,7 +581,7 @@ fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
 
 /// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.
 fn inject_bug() -> Result<()> {
-    use kvorum_types::bugs::{self, Bug};
+    use kvorum_types::bugs;
     let Some(name) = variable("KVORUM_BUG") else {
         return Ok(());
     };
@@ -577,15 +590,10 @@ fn inject_bug() -> Result<()> {
             "KVORUM_BUG={name} has no effect in a release build: unset it, or use a development build"
         )));
     }
-    let bug = Bug::from_name(&name).ok_or_else(|| {
-        Error::invalid(format!(
-            "KVORUM_BUG={name} is not a known bug; expected one of {:?} or {:?}",
-            Bug::IN_STATE_MACHINES,
-            Bug::IN_DRIVERS
-        ))
-    })?;
+    let bug = kvorum_server::injected_bug(&name)
+        .map_err(|error| Error::invalid(format!("KVORUM_BUG={error}")))?;
     tracing::warn!(
-        ?bug,
+        bug = %bug.name(),
         "running with an injected bug, for tests only: this node may lose data"
     );
     bugs::set_for_process(bug);

@@ -5,9 +5,9 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use tokio::time::sleep;
 
-use crate::progress::{self, Unit};
 use kvorum_client::sink::{SinkHandle, SinkState};
 use kvorum_client::{Client, ScanOptions};
+use kvorum_command::progress::{self, Unit};
 use kvorum_types::{KeyRange, Result};
 
 pub const REFRESH: Duration = Duration::from_millis(200);

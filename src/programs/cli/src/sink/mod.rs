@@ -9,13 +9,14 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::output::Text;
-use crate::{input, output, progress, serve};
+use crate::{input, serve};
 use kvorum_client::sink::{ClusterTarget, Difference, SinkBuilder, Target};
 use kvorum_client::{Client, Credentials, SubscribeOptions};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output::Text;
+use kvorum_command::{output, progress};
 use kvorum_types::{Error, KeyRange, Result};
 use target_args::TargetArgs;
 
@@ -76,7 +77,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "PREFIX")]
     dead_letters: Option<OsString>,
     /// How long another process waits after this one has stopped responding, from 1s to 5m.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::settings::duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = kvorum_command::settings::duration)]
     takeover_after: Duration,
 }
 
@@ -138,7 +139,7 @@ fn cluster_target(
 
     // Check the endpoints only now, so that no error shows a password from the URL.
     for endpoint in endpoints.split(',') {
-        crate::context::check_address(endpoint, "--to")?;
+        kvorum_command::context::check_address(endpoint, "--to")?;
     }
     if let Some(files) = options.tls {
         builder = builder.tls(files);

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::input::{self, read_secret};
-use crate::settings;
+use kvorum_command::settings;
 use kvorum_sinks::{Column, Envelope, Options, Table};
 use kvorum_tls::TlsFiles;
 use kvorum_types::{Error, Result};

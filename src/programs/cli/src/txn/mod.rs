@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit, file_error};
 use crate::input;
 use crate::txn::report::{FailedExpectation, StatementResult};
 use kvorum_client::Txn;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit, file_error};
 use kvorum_types::limits::MAX_TXN_BYTES;
 use kvorum_types::{Error, Record, Result};
 use script::{Command, Statement};

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
-use crate::output::{self, BufferedOutput, OutputFormat, row_line};
 use kvorum_client::{CommitResult, Row};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{self, ObjectExt};
+use kvorum_command::output::{self, BufferedOutput, OutputFormat, row_line};
 use kvorum_types::Record;
 
 pub fn print_results(

@@ -77,7 +77,7 @@ enum ScriptLine {
     PutWithTtl {
         key: OsString,
         value: OsString,
-        #[arg(value_parser = crate::settings::duration)]
+        #[arg(value_parser = kvorum_command::settings::duration)]
         ttl: Duration,
     },
     Delete {
@@ -107,7 +107,7 @@ enum ScriptLine {
         key: OsString,
         #[arg(allow_negative_numbers = true)]
         delta: i64,
-        #[arg(value_parser = crate::settings::duration)]
+        #[arg(value_parser = kvorum_command::settings::duration)]
         ttl: Duration,
     },
     Scan(ScanArgs),

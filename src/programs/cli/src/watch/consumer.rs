@@ -6,11 +6,11 @@ use std::str::FromStr;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::objects::{ObjectExt, fields};
-use crate::output::{self, OutputFormat, Text, cells, or_dash, print_line};
 use kvorum_client::{Client, Cursor};
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::objects::{ObjectExt, fields};
+use kvorum_command::output::{self, OutputFormat, Text, cells, or_dash, print_line};
 use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_types::{Error, Result};
 

@@ -12,10 +12,10 @@ use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
 use super::print::{change_object, row_object};
-use crate::context::CliContext;
-use crate::objects::ObjectExt;
-use crate::output;
 use kvorum_client::ChangeEvent;
+use kvorum_command::context::CliContext;
+use kvorum_command::objects::ObjectExt;
+use kvorum_command::output;
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, Result, Timestamp};
 

@@ -24,16 +24,17 @@ use tokio::net::unix::pipe;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::output::BufferedOutput;
 use crate::watch::consumer::AckToken;
-use crate::{input, output, serve};
+use crate::{input, serve};
 use exec::Exec;
 use kvorum_client::{
     ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Oversized, Since,
     SubscribeOptions, TransactionParts,
 };
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::output;
+use kvorum_command::output::BufferedOutput;
 use kvorum_protocol::convert;
 use kvorum_sinks::Envelope;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, limits};

@@ -4,10 +4,10 @@ use std::io;
 
 use serde_json::{Value, json};
 
-use crate::objects::{self, ObjectExt, fields};
-use crate::output::{self, BufferedOutput, OutputFormat, Text, cells};
 use crate::watch::consumer::AckToken;
 use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row, TransactionPart};
+use kvorum_command::objects::{self, ObjectExt, fields};
+use kvorum_command::output::{self, BufferedOutput, OutputFormat, Text, cells};
 use kvorum_sinks::Envelope;
 
 pub struct Printer {

@@ -3,11 +3,11 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::request::ApiRequest;
-use crate::text::key_text;
 use kvorum_access::{GrantScope, Permissions};
 use kvorum_client::{HotKey, LockInfo, LockList, LockState, ScanOptions};
 use kvorum_member::measurements::hot_keys::SAMPLED_KEY_BYTES;
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::key_text;
 use kvorum_types::{KeyRange, NodeId, PublicTxnId, Result};
 
 /// An escaped byte has four characters in a `Value`, and five in the reply.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::request::ApiRequest;
-use crate::text::{PREVIEW_BYTES, key_text, payload_json};
 use kvorum_client::{ChangeEvent, ChangeStream, Oversized, Since, SubscribeOptions};
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{PREVIEW_BYTES, key_text, payload_json};
 use kvorum_types::{Result, Timestamp};
 
 const MAX_CHANGES: usize = 200;
@@ -84,9 +84,8 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
     // Wait for the first change, unless the node stops.
     let first = page.fill(&mut stream, 1, wait);
     if let Some(result) = request
-        .cluster
+        .caller
         .node
-        .gateway()
         .stopping()
         .run_until_cancelled(first)
         .await

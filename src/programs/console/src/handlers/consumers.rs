@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::cluster::ClusterCache;
 use crate::handlers::states;
-use crate::request::ApiRequest;
-use crate::text::{key_text, non_empty, non_zero};
 use kvorum_client::Client;
 use kvorum_member::measurements::{HISTORY_S, LagPoint, LagSource};
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{key_text, non_empty, non_zero};
 use kvorum_types::Result;
 
 /// The default length of a history of lag. It includes at least one measurement.
@@ -27,7 +28,7 @@ pub async fn records(client: &Client) -> Result<Vec<v1::ConsumerRecord>> {
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
     let records = records(&request.caller.client().await?).await?;
-    let lag = request.cluster.lag(seconds).await?;
+    let lag = ClusterCache::of(request).lag(seconds).await?;
 
     let mut consumers = Vec::new();
     for record in &records {

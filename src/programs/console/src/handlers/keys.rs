@@ -4,10 +4,10 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::request::ApiRequest;
-use crate::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::{CasResult, ScanOptions};
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
 use kvorum_types::{
     Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after, tuple,
 };

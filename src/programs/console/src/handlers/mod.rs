@@ -9,11 +9,7 @@ pub mod sagas;
 pub mod session;
 pub mod shards;
 mod states;
-#[cfg(feature = "temporal")]
-pub mod workflow_events;
 
 pub mod problems;
-#[cfg(feature = "temporal")]
-pub mod workflows;
 
 pub mod overview;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterSample, RECENT_S};
+use crate::cluster::{ClusterCache, ClusterSample, RECENT_S};
 use crate::handlers::problems;
 use crate::node::NodeSample;
-use crate::request::ApiRequest;
-use crate::text::non_empty;
 use kvorum_member::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval};
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::non_empty;
 use kvorum_types::{ErrorKind, NodeRecord, Result};
 
 /// How long to wait for a new report before using the cached one. A refresh takes seconds if the leader of the system
@@ -26,7 +26,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 const REPORT_AGE_PER_SHARD: Duration = Duration::from_millis(30);
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
-    let cluster = &request.cluster;
+    let cluster = &ClusterCache::of(request);
     let seconds = request.number("seconds", 0..=HISTORY_S, RECENT_S)?;
     let (sample, cached) = tokio::join!(
         cluster.traffic(seconds),

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{CachedReport, ClusterSample, ShardsReport};
+use crate::cluster::{CachedReport, ClusterCache, ClusterSample, ShardsReport};
 use crate::handlers::consumers::{self, RECENT_LAG_S};
 use crate::handlers::indexes;
 use crate::handlers::sagas::NewestSagas;
 use crate::handlers::states::lag_of;
-use crate::request::ApiRequest;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, MAX_PAUSED_SAGAS,
@@ -19,6 +18,7 @@ use kvorum_client::sink::SinkReport;
 use kvorum_health::{ProblemKind, QUORUM_FIX, node_down};
 use kvorum_member::measurements::LagSource;
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
 use kvorum_types::Result;
 
 const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
@@ -232,7 +232,7 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
     let permissions = &request.caller.user.permissions;
     let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
     let client = request.caller.client().await?;
-    let lags = request.cluster.lag(RECENT_LAG_S).await?;
+    let lags = ClusterCache::of(request).lag(RECENT_LAG_S).await?;
     let lag = |source| lag_of(lags.get(&source).and_then(|points| points.last()));
 
     let mut facts = ApplicationFacts {

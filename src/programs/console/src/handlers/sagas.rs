@@ -9,12 +9,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::request::ApiRequest;
-use crate::text::{non_empty, non_zero, payload_json};
 use kvorum_access::AccessLevel::{Admin, Read, Write};
 use kvorum_access::{GrantScope, Permissions};
 use kvorum_gateway::AdmittedCall;
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{non_empty, non_zero, payload_json};
 use kvorum_routing::calls::saga_list::SagaList;
 use kvorum_types::{Error, Result};
 

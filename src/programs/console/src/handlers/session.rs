@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::request::ApiRequest;
-use crate::text::key_text;
+use crate::cluster::ClusterCache;
+use crate::endpoints::endpoints;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_protocol::v1;
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::key_text;
 use kvorum_types::{KeyRange, Result};
 
 #[derive(Deserialize)]
@@ -57,6 +59,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         });
         grants.map(|grant| key_text(&grant.target)).collect()
     };
+    let features = ClusterCache::of(request).node.features();
+    let has_workflows = endpoints(features).any(|endpoint| endpoint.path == "/api/v1/workflows");
     Ok(json!({
         "user": request.user(),
         "readable_prefixes": prefixes(AccessLevel::Read),
@@ -67,7 +71,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
             "consumers": can_read(GrantScope::Consumer),
             "indexes": can_read(GrantScope::Index),
             "sagas": can_read(GrantScope::Saga),
-            "workflows": cfg!(feature = "temporal") && can_read(GrantScope::Namespace),
+            "workflows": has_workflows && can_read(GrantScope::Namespace),
         },
     }))
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{CachedReport, RECENT_S, ShardsReport};
-use crate::request::ApiRequest;
-use crate::text::{key_text, non_empty, non_zero};
+use crate::cluster::{CachedReport, ClusterCache, RECENT_S, ShardsReport};
 use kvorum_access::AccessLevel;
 use kvorum_client::ShardInfo;
 use kvorum_gateway::lacks;
 use kvorum_member::access::filter_placed_shards;
 use kvorum_protocol::{v1, validate};
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{key_text, non_empty, non_zero};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, Timestamp, printable};
 
@@ -68,7 +68,7 @@ struct ReplicaBody {
 /// nodes that are unreachable now.
 pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
-    let cluster = &request.cluster;
+    let cluster = &ClusterCache::of(request);
     let (sample, cached) = tokio::join!(
         cluster.traffic(RECENT_S),
         cluster.report(TIMEOUT, AGE_PER_SHARD)
@@ -132,7 +132,11 @@ pub async fn find(request: &ApiRequest) -> Result<Value> {
         return Err(lacks(user, AccessLevel::Read, &what));
     }
 
-    let report = last_report(&request.cluster.report(TIMEOUT, AGE_PER_SHARD).await)?;
+    let report = last_report(
+        &ClusterCache::of(request)
+            .report(TIMEOUT, AGE_PER_SHARD)
+            .await,
+    )?;
     let internal_key = keyspace::user_key(&key);
     let mut shards = report.placement.shards.iter();
     match shards.find(|shard| range_of(shard).contains(&internal_key)) {
@@ -206,8 +210,8 @@ fn boundary(key: &[u8]) -> Boundary {
     let name = match *first {
         keyspace::SYSTEM => "system",
         keyspace::USER => "keys",
-        keyspace::INDEX => "indexes",
-        keyspace::SAGA => "sagas",
+        keyspace::DERIVED => "indexes",
+        keyspace::PARTITIONED => "sagas",
         _ => "internal",
     };
     Boundary {

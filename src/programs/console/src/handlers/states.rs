@@ -4,7 +4,7 @@ use kvorum_client::checks::{self, ApplicationFacts, ConsumerFacts, IndexFacts, L
 use kvorum_member::measurements::LagPoint;
 use kvorum_protocol::v1;
 
-use crate::text::non_empty;
+use kvorum_registration::console::text::non_empty;
 
 /// Converts the last measurement of a consumer or an index.
 pub fn lag_of(last: Option<&LagPoint>) -> Lag {

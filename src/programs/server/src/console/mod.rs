@@ -1,4 +1,4 @@
-//! Connects [`kvorum_console`] to this node: Temporal's API, and calls to other nodes.
+//! Connects [`kvorum_console`] to this node: its features, and calls to other nodes.
 
 mod samples;
 
@@ -13,8 +13,7 @@ use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement;
 use kvorum_gateway::GatewayNode;
 use kvorum_protocol::v1;
-#[cfg(feature = "temporal")]
-use kvorum_temporal_server::{ApiResult, TemporalApi};
+use kvorum_registration::Registration;
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 pub use samples::ConsoleFeature;
 
@@ -24,8 +23,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
 pub struct ConsoleHost {
     pub core: Arc<NodeLifecycle>,
     pub gateway: Arc<dyn GatewayNode>,
-    #[cfg(feature = "temporal")]
-    pub temporal: Arc<TemporalApi>,
+    pub features: &'static [Registration],
 }
 
 impl ConsoleNode for ConsoleHost {
@@ -33,14 +31,8 @@ impl ConsoleNode for ConsoleHost {
         &self.gateway
     }
 
-    #[cfg(feature = "temporal")]
-    fn call_temporal<'a>(
-        &'a self,
-        caller: Arc<kvorum_gateway::AdmittedCall>,
-        name: &'a str,
-        request: &'a [u8],
-    ) -> BoxFuture<'a, ApiResult<bytes::Bytes>> {
-        Box::pin(self.temporal.call_encoded(caller, name, request))
+    fn features(&self) -> &'static [Registration] {
+        self.features
     }
 
     fn record(&self) -> NodeRecord {
@@ -77,5 +69,34 @@ impl ConsoleNode for ConsoleHost {
                 .await?;
             Ok(newer.map(|(unix_ms, report)| (unix_ms, report.0)))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    /// The browser tests check the replies against the same description.
+    #[test]
+    fn the_openapi_description_has_the_same_endpoints_and_parameters() {
+        let description: serde_json::Value =
+            serde_json::from_slice(kvorum_console::OPENAPI).unwrap();
+        let mut described = BTreeMap::new();
+        for (path, operations) in description["paths"].as_object().unwrap() {
+            for (method, operation) in operations.as_object().unwrap() {
+                let parameters = operation["parameters"].as_array().unwrap().iter();
+                let names: Vec<&str> = parameters
+                    .map(|parameter| parameter["name"].as_str().unwrap())
+                    .collect();
+                described.insert(format!("{} {path}", method.to_uppercase()), names);
+            }
+        }
+        let served = kvorum_console::endpoints(crate::FEATURES).map(|one| {
+            (
+                format!("{} {}", one.method, one.path),
+                one.parameters.to_vec(),
+            )
+        });
+        assert_eq!(described, served.collect());
     }
 }

@@ -1,4 +1,4 @@
-//! The help texts of all metrics, and the series that exist from the start.
+//! The help texts of metrics, and the series that exist from the start. A feature can register further ones.
 
 use metrics::Label;
 
@@ -15,10 +15,7 @@ pub fn register() {
             metrics::counter!(name, labels).increment(0);
         }
     }
-    for &(name, help) in NAMED_COUNTERS {
-        metrics::describe_counter!(name, help);
-    }
-    for kind in RequestKind::ALL.map(RequestKind::name) {
+    for kind in RequestKind::all().map(RequestKind::name) {
         drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
     }
     drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
@@ -37,14 +34,6 @@ pub fn register() {
         "Time for a heartbeat to another node and its reply."
     );
     metrics::gauge!("kvorum_etcd_watchers").increment(0);
-    metrics::describe_histogram!(
-        "kvorum_workflow_task_wait_seconds",
-        "Time for which the tasks of workflows were ready before a worker got them."
-    );
-    metrics::describe_histogram!(
-        "kvorum_workflow_timer_delay_seconds",
-        "Time by which the timers, timeouts and retries of workflows were late."
-    );
     metrics::describe_histogram!(
         "kvorum_request_duration_seconds",
         "Time that the node needed for requests, by kind, except those with the outcome moved or overloaded."
@@ -66,7 +55,7 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
     let mut sets = Vec::new();
     match counter {
         "kvorum_requests_total" => {
-            for kind in RequestKind::ALL {
+            for kind in RequestKind::all() {
                 for outcome in RequestKind::outcomes() {
                     sets.push(vec![
                         Label::new("kind", kind.name()),
@@ -76,7 +65,7 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
             }
         }
         "kvorum_slow_requests_total" => {
-            for kind in RequestKind::ALL {
+            for kind in RequestKind::all() {
                 sets.push(vec![Label::new("kind", kind.name())]);
             }
         }
@@ -90,7 +79,7 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
                 }
             }
         }
-        "kvorum_etcd_calls_total" | "kvorum_temporal_calls_total" => {
+        "kvorum_etcd_calls_total" => {
             let last_code = tonic::Code::Unauthenticated as i32;
             for number in 0..=last_code {
                 let code = tonic::Code::from_i32(number);
@@ -130,26 +119,6 @@ const GAUGES: &[(&str, &str)] = &[
     (
         "kvorum_leases",
         "Number of leases. Only the leader of the system shard reports them.",
-    ),
-    (
-        "kvorum_workflow_backlog_tasks",
-        "Number of tasks that wait for a worker, in the shards that this node leads.",
-    ),
-    (
-        "kvorum_workflow_backlog_age_seconds",
-        "Time for which the oldest task of the backlog has waited.",
-    ),
-    (
-        "kvorum_workflows_in_memory",
-        "Number of Temporal workflows that this node has in memory.",
-    ),
-    (
-        "kvorum_workflow_timers",
-        "Number of timers of workflows and schedules in memory. More may be on disk.",
-    ),
-    (
-        "kvorum_workflow_tasks_ready",
-        "Number of ready workflow tasks, activities and queries in memory. More may be on disk.",
     ),
     (
         "kvorum_clock_offset_seconds",
@@ -336,10 +305,6 @@ const COUNTERS: &[(&str, &str)] = &[
         "Keys that the node has deleted because their time to live had ended.",
     ),
     (
-        "kvorum_temporal_calls_total",
-        "Number of calls of the Temporal API, by gRPC code.",
-    ),
-    (
         "kvorum_etcd_calls_total",
         "Number of gRPC and HTTP calls on etcd's port, by gRPC code. A stream is counted when it opens.",
     ),
@@ -426,21 +391,5 @@ const COUNTERS: &[(&str, &str)] = &[
     (
         "kvorum_replica_faults_total",
         "Number of faults after which a replica was restarted.",
-    ),
-];
-
-/// The labels of these counters are names that users choose, so their series can't exist from the start.
-const NAMED_COUNTERS: &[(&str, &str)] = &[
-    (
-        "kvorum_workflow_list_rows_read_total",
-        "Number of rows that lists and counts of workflows, and their indexer, have read. A read that finds nothing counts as one row.",
-    ),
-    (
-        "kvorum_workflow_runs_closed_total",
-        "Number of workflow runs that have closed.",
-    ),
-    (
-        "kvorum_workflow_task_failures_total",
-        "Number of attempts of workflow tasks, activities and Nexus requests that failed or timed out.",
     ),
 ];

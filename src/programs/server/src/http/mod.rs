@@ -37,6 +37,7 @@ use kvorum_member::access::{UserPermissions, filter_status};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetStatusReply;
+use kvorum_registration::Registration;
 use kvorum_tls::{Acceptor, HttpVersion};
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -63,6 +64,8 @@ pub struct HttpPort {
     pub tls: Option<Acceptor>,
     /// The recorder of the metrics.
     pub metrics: PrometheusHandle,
+    /// The features whose metrics the port describes.
+    pub features: &'static [Registration],
     /// Whether the port serves only the status codes of the health checks.
     pub only_probes: bool,
 }
@@ -105,6 +108,9 @@ impl HttpPort {
     ) -> BoxFuture<'static, ()> {
         if !self.only_probes {
             help::register();
+            for feature in self.features {
+                (feature.describe_metrics)();
+            }
         }
         let mut settings = PortSettings::new(
             self.tls.clone(),
@@ -239,6 +245,7 @@ mod tests {
             node: Arc::default(),
             tls: None,
             metrics,
+            features: &[],
             only_probes: false,
         };
         let server = tokio::spawn(port.serve(listener, CancellationToken::new()));

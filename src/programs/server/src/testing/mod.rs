@@ -75,11 +75,11 @@ impl TestStore {
                 "can't create a temporary directory for the store: {error}"
             ))
         })?;
-        let config = NodeConfig {
-            in_memory: true,
-            skips_saga_waits: true,
-            ..NodeConfig::new(dir.path())
-        };
+        let mut config = NodeConfig::new(dir.path());
+        config.in_memory = true;
+        config
+            .feature_settings
+            .insert(kvorum_process_driver::SkipWaits(true));
         Ok(Self {
             store: Embedded::open_with(config).await?,
             dir,
@@ -102,7 +102,7 @@ impl TestStore {
     /// `Unavailable` if there is no free port.
     #[cfg(feature = "temporal")]
     pub async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
-        self.store.serve_temporal().await
+        self.store.serve_port("temporal").await
     }
 
     /// Closes the store and deletes its directory. Dropping the store does the same in the background.

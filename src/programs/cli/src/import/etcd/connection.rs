@@ -76,7 +76,7 @@ impl EtcdSourceArgs {
                  `etcdctl snapshot save` with --from-etcd-snapshot",
             ));
         }
-        match crate::settings::secret_variable(PASSWORD) {
+        match kvorum_command::settings::secret_variable(PASSWORD) {
             Some(password) => Ok(Some(AuthenticateRequest { name, password })),
             None => Err(Error::invalid(format!(
                 "--etcd-user needs a password: set {PASSWORD}"
@@ -131,7 +131,7 @@ impl RunningEtcd {
         };
         let addresses: Vec<String> = args.from_etcd.iter().map(address).collect();
         for address in &addresses {
-            crate::context::check_address(address, "--from-etcd")?;
+            kvorum_command::context::check_address(address, "--from-etcd")?;
         }
         let files = TlsFiles::from_options(
             args.etcd_ca.clone(),

@@ -26,13 +26,14 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::context::CliContext;
-use crate::exit::{CliError, Exit};
-use crate::{input, progress, serve};
+use crate::{input, serve};
 pub use connection::EtcdSourceArgs;
 use connection::{RunningEtcd, to_row};
 use kvorum_backup_tool::ImportTarget;
 use kvorum_client::Client;
+use kvorum_command::context::CliContext;
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::progress;
 use kvorum_etcd::pb::WatchResponse;
 use kvorum_etcd::pb::event::EventType;
 use kvorum_types::{Error, ErrorKind, Result};

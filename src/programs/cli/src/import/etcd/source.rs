@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::connection::RunningEtcd;
-use crate::{output, progress};
 use kvorum_backup_format::etcd_snapshot::EtcdSnapshotFile;
+use kvorum_command::{output, progress};
 use kvorum_protocol::lease::limits;
 use kvorum_protocol::v1::BackupReply;
 use kvorum_protocol::validate;

@@ -1,13 +1,14 @@
-//! Searches, shows, cancels and terminates Temporal workflows, with calls of Temporal's API.
+//! The console's handlers that search, show, cancel and terminate workflows, with calls of Temporal's API.
 
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::handlers::workflow_events::{event_json, failure_text, readable};
-use crate::request::ApiRequest;
-use crate::text::{non_empty, non_zero};
+use crate::workflow_events::{event_json, failure_text, readable};
 use kvorum_access::{AccessLevel, GrantScope};
+use kvorum_registration::console::ApiRequest;
+use kvorum_registration::console::text::{non_empty, non_zero};
+use kvorum_temporal_server::TemporalApi;
 use kvorum_temporal_workflow::api::enums::WorkflowExecutionStatus;
 use kvorum_temporal_workflow::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
 use kvorum_temporal_workflow::api::{execution, service};
@@ -27,10 +28,11 @@ async fn call<R: Message + Default>(
     name: &str,
     message: impl Message,
 ) -> Result<R, ApiError> {
-    let reply = request
-        .cluster
-        .node
-        .call_temporal(request.caller.clone(), name, &message.encode_to_vec())
+    let api = request
+        .shared
+        .get_or_create(|| TemporalApi::new(request.caller.node.clone()));
+    let reply = api
+        .call_encoded(request.caller.clone(), name, &message.encode_to_vec())
         .await?;
     R::decode(reply).map_err(|error| {
         Error::corrupt(format!("can't decode the reply of {name}: {error}")).into()

@@ -10,10 +10,10 @@
 //! index:7/v1   partition:128  indexes,sagas
 //! ```
 
-use super::{key, line_bytes};
 use kvorum_client::ShardInfo;
+use kvorum_command::output::{key, line_bytes};
 use kvorum_types::KeyRange;
-use kvorum_types::codec::keyspace::{INDEX, SAGA, SYSTEM, USER};
+use kvorum_types::codec::keyspace::{DERIVED, PARTITIONED, SYSTEM, USER};
 
 /// Formats the start or end key of a shard. `hex` applies to user keys.
 pub fn shard_bound(bound: &[u8], hex: bool) -> String {
@@ -23,12 +23,12 @@ pub fn shard_bound(bound: &[u8], hex: bool) -> String {
         [SYSTEM, rest @ ..] => format!("system {}", line_bytes(rest, false)),
         [USER] => "first key".to_owned(),
         [USER, rest @ ..] => key(rest, hex),
-        [INDEX] => "indexes".to_owned(),
-        [INDEX, rest @ ..] => {
+        [DERIVED] => "indexes".to_owned(),
+        [DERIVED, rest @ ..] => {
             index_bound(rest).unwrap_or_else(|| format!("index:0x{}", hex::encode(rest)))
         }
-        [SAGA] => "sagas".to_owned(),
-        [SAGA, partition] => format!("partition:{partition}"),
+        [PARTITIONED] => "sagas".to_owned(),
+        [PARTITIONED, partition] => format!("partition:{partition}"),
         other => format!("internal:0x{}", hex::encode(other)),
     }
 }
@@ -71,7 +71,8 @@ pub fn shard_cells(range: &KeyRange, leader: u64, hex: bool) -> [String; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_types::codec::keyspace::{index_range, index_version_range, user_key};
+    use kvorum_definitions::index::keys::index_version_range;
+    use kvorum_types::codec::keyspace::{derived_range, user_key};
 
     fn row(start: &[u8], end: Option<&[u8]>) -> String {
         let range = KeyRange::new(start.to_vec(), end.map(|end| end.to_vec().into()));
@@ -86,15 +87,15 @@ mod tests {
 
         assert_eq!(row(b"", None), "start end all");
         assert_eq!(row(b"", Some(&tuple)), r#"start ("m") system,user-keys"#);
-        assert_eq!(row(&tuple, Some(&[INDEX])), r#"("m") end user-keys"#);
-        assert_eq!(row(&[INDEX], Some(&index)), "start index:7/v1 indexes");
+        assert_eq!(row(&tuple, Some(&[DERIVED])), r#"("m") end user-keys"#);
+        assert_eq!(row(&[DERIVED], Some(&index)), "start index:7/v1 indexes");
         assert_eq!(
-            row(&index, Some(&[SAGA, 128])),
+            row(&index, Some(&[PARTITIONED, 128])),
             "index:7/v1 partition:128 indexes,sagas"
         );
         let inside = shard_bound(&entry, false);
         assert!(inside.starts_with("index:7/v1/") && inside.ends_with("ada"));
-        assert_eq!(shard_bound(&index_range().start, false), "indexes");
+        assert_eq!(shard_bound(&derived_range().start, false), "indexes");
         assert_eq!(shard_bound(&tuple, true), "026d00");
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::text::{non_empty, non_zero, payload_json};
+use kvorum_registration::console::text::{non_empty, non_zero, payload_json};
 use kvorum_temporal_workflow::api::common::Payloads;
 use kvorum_temporal_workflow::api::failure::Failure;
 use kvorum_temporal_workflow::api::history::HistoryEvent;

@@ -9,15 +9,16 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cluster::ClusterCache;
-use crate::text::parse_key;
+use super::text::parse_key;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::Client;
 use kvorum_gateway::{AdmittedCall, lacks};
+use kvorum_member::requests::feature::SharedValues;
 use kvorum_types::{Error, KeyPrefix, Result, Timestamp, tuple};
 
 pub struct ApiRequest {
-    pub cluster: Arc<ClusterCache>,
+    /// The state that handlers keep between requests, such as caches.
+    pub shared: Arc<SharedValues>,
     pub caller: Arc<AdmittedCall>,
     pub parameters: BTreeMap<String, String>,
     pub body: Bytes,

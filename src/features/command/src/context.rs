@@ -12,7 +12,6 @@ use kvorum_routing::GrpcDialer;
 use kvorum_types::limits::MAX_DEADLINE_MS;
 use kvorum_types::{ClusterId, Error, Result};
 
-use crate::logging::LogFormat;
 use crate::output::{OutputFormat, Text, print_line};
 use crate::settings::{secret_variable, variable};
 
@@ -82,6 +81,15 @@ pub struct CliContext {
     #[arg(skip)]
     #[debug(skip)]
     dialer: OnceLock<Result<GrpcDialer>>,
+}
+
+/// The format of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum LogFormat {
+    /// One line per event.
+    Text,
+    /// One JSON object per event.
+    Json,
 }
 
 // The files for TLS. Nodes and clients use the same flags.
@@ -275,15 +283,6 @@ pub fn check_address(address: &str, flag: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_default_deadline_is_that_of_the_client_library() {
-        let cli = <crate::Cli as clap::Parser>::parse_from(["kvorum", "status"]);
-        assert_eq!(
-            cli.context.deadline,
-            Duration::from_millis(kvorum_types::limits::DEFAULT_DEADLINE_MS)
-        );
-    }
 
     #[test]
     fn addresses_and_deadlines_are_validated() {

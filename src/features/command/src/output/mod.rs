@@ -1,6 +1,5 @@
 //! The output of commands, as text or as JSON.
 
-mod shards;
 mod streams;
 mod text;
 
@@ -10,7 +9,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::ValueEnum;
 
 use kvorum_types::Record;
-pub use shards::{shard_bound, shard_cells};
 pub use streams::{
     BufferedOutput, ExactOutput, clear_screen, note, print_line, prompt, stderr_is_terminal,
     stdout, stdout_file, stdout_is_terminal, try_print_line,
@@ -79,10 +77,11 @@ pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> Text
 }
 
 /// Formats values of different types as a row of a table.
+#[macro_export]
 macro_rules! cells {
     ($($cell:expr),* $(,)?) => { [$(ToString::to_string(&$cell)),*] };
 }
-pub(crate) use cells;
+pub use cells;
 
 #[cfg(test)]
 mod tests {

@@ -1,28 +1,28 @@
-//! `kvorum import --from-temporal`: the options and the output of [`kvorum_temporal_import`].
+//! `kvorum import --from-temporal`: the options and the output of [`TemporalImport`].
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
 
-use crate::context::{CliContext, check_address};
-use crate::exit::{CliError, Exit};
-use crate::output::Text;
-use crate::progress;
-use crate::settings::variable;
-use kvorum_temporal_import::{ImportedNamespace, TemporalImport, TemporalSource};
+use crate::{ImportedNamespace, TemporalImport, TemporalSource};
+use kvorum_command::context::{CliContext, check_address};
+use kvorum_command::exit::{CliError, Exit};
+use kvorum_command::feature::ImportSource;
+use kvorum_command::output::Text;
+use kvorum_command::progress;
+use kvorum_command::settings::variable;
 use kvorum_tls::TlsFiles;
 use kvorum_types::{Error, Result};
 
 const API_KEY: &str = "KVORUM_TEMPORAL_API_KEY";
 
-#[derive(clap::Args, Debug, Default)]
+#[derive(clap::Args, Debug)]
 #[command(next_help_heading = "Importing from Temporal")]
 pub struct TemporalSourceArgs {
     /// Instead of a file, import the namespaces, schedules and workflows of this Temporal server.
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["file", "format", "key", "key_type", "delimiter", "prefix"])]
-    #[cfg_attr(feature = "etcd", arg(conflicts_with = "etcd_source"))]
-    pub from_temporal: Option<String>,
+    #[arg(long, value_name = "HOST:PORT")]
+    from_temporal: Option<String>,
     /// Import only these namespaces.
     #[arg(
         long,
@@ -108,46 +108,47 @@ impl ImportState {
     }
 }
 
-pub async fn run(
-    context: &CliContext,
-    args: TemporalSourceArgs,
-    retry_timeout: Duration,
-) -> Result<Exit, CliError> {
-    let source = args
-        .connect(retry_timeout)
-        .await
-        .map_err(|error| ImportState::Checked.explain(error))?;
-    let bar = progress::bar(Some(0), progress::Unit::Items);
-    let show = |step: &str, done: usize, total: Option<usize>| {
-        progress::set_message(&bar, step);
-        bar.set_length(total.unwrap_or(done) as u64);
-        bar.set_position(done as u64);
-    };
+impl ImportSource for TemporalSourceArgs {
+    const OPTION: &'static str = "from_temporal";
 
-    // Look for obstacles before anything is written.
-    let client = context.client().await?;
-    let mut import = TemporalImport::check(source, client, args.namespace, retry_timeout, &show)
-        .await
-        .map_err(|error| ImportState::Checked.explain(error))?;
+    async fn run(self, context: &CliContext, retry_timeout: Duration) -> Result<Exit, CliError> {
+        let source = self
+            .connect(retry_timeout)
+            .await
+            .map_err(|error| ImportState::Checked.explain(error))?;
+        let bar = progress::bar(Some(0), progress::Unit::Items);
+        let show = |step: &str, done: usize, total: Option<usize>| {
+            progress::set_message(&bar, step);
+            bar.set_length(total.unwrap_or(done) as u64);
+            bar.set_position(done as u64);
+        };
 
-    let state = if args.check {
-        ImportState::Checked
-    } else {
-        copy_and_release(&mut import, args.skip_unmovable).await?
-    };
-    bar.finish_and_clear();
+        // Look for obstacles before anything is written.
+        let client = context.client().await?;
+        let mut import =
+            TemporalImport::check(source, client, self.namespace, retry_timeout, &show)
+                .await
+                .map_err(|error| ImportState::Checked.explain(error))?;
 
-    let report = import.report();
-    let is_complete = is_movable(&import);
-    let mut text: Text = report.iter().map(describe).collect();
-    let advice = if is_complete || args.skip_unmovable {
-        ""
-    } else {
-        " Remove the obstacles, or use --skip-unmovable."
-    };
-    text.push(format!("{}.{advice}", state.explanation()));
-    let json = json!({ "state": state.name(), "namespaces": report });
-    context.answer(is_complete, text, json)
+        let state = if self.check {
+            ImportState::Checked
+        } else {
+            copy_and_release(&mut import, self.skip_unmovable).await?
+        };
+        bar.finish_and_clear();
+
+        let report = import.report();
+        let is_complete = is_movable(&import);
+        let mut text: Text = report.iter().map(describe).collect();
+        let advice = if is_complete || self.skip_unmovable {
+            ""
+        } else {
+            " Remove the obstacles, or use --skip-unmovable."
+        };
+        text.push(format!("{}.{advice}", state.explanation()));
+        let json = json!({ "state": state.name(), "namespaces": report });
+        context.answer(is_complete, text, json)
+    }
 }
 
 /// Copies the checked namespaces, and lets the copies run. Without `skip_unmovable`, an obstacle stops the import before

@@ -7,10 +7,11 @@ use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Expiry, KeyRange, Record, Timestamp, tuple};
 
 /// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
+#[macro_export]
 macro_rules! fields {
     ($source:expr => $($field:ident),+) => { serde_json::json!({ $((stringify!($field)): $source.$field),+ }) };
 }
-pub(crate) use fields;
+pub use fields;
 
 /// Adds fields to a JSON object.
 pub trait ObjectExt: Sized {
