@@ -13,6 +13,7 @@
 //! readiness        on the leader, waits at the `barrier` for concurrent writes, and confirms the leadership
 //! read_index       on a follower, asks the leader how much of the log it must apply first
 //! shard_reads      does both for keys in several shards, with one message to each other leader
+//! staleness        finds a closed timestamp, at which a read needs none of these steps
 //! reads            reads the rows
 //! blocking_reads   moves the read to another thread if the rows are not in memory
 //! ```
@@ -55,6 +56,7 @@ pub mod local_replicas;
 pub mod readiness;
 pub mod reads;
 pub mod shard_reads;
+mod staleness;
 pub mod system_cache;
 
 pub mod changes;

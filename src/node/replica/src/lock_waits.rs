@@ -1,23 +1,22 @@
 //! Executes a command that must wait for the locks of transactions (rule R9 in docs/architecture/rules.md).
 //!
+//! For example, a put finds that a transaction, the *holder*, has locked its key:
+//!
 //! ```text
-//! execute ── refused by a lock ── wait for its holder ── wait for earlier waiters ── execute again
+//! execute ── refused by the lock ── wait for the holder ── wait for earlier waiters ── execute again
 //! ```
 //!
-//! A command without locks of its own can wait for anyone. A transaction that holds locks in other shards could
-//! deadlock, so it waits only *briefly* for a younger transaction. After that, it tells the shard that it can't wait, and
-//! the shard aborts it if the lock is still there.
+//! The put also reports the lock, so that the holder's coordinator *expedites* its release instead of deferring it. The
+//! [queue](crate::lock_queue) determines the order of the waiters.
 //!
-//! The *holder* is the transaction that has the lock. A waiter reports it, so that its coordinator *expedites* it: the
-//! coordinator then releases the locks at once, instead of deferring this to a later message.
-//!
-//! Waiters are ordered by their *rank* in the [queue](crate::lock_queue). The rank is at first the request id, which grows
-//! with time, so older commands go first. Waiting for a younger holder moves a command just behind that holder.
+//! A put has no locks of its own, so it can wait for anyone. A transaction that holds locks in other shards could
+//! deadlock, so it waits only *briefly* for a younger transaction. After that, it tells the shard that it can't wait:
 //!
 //! ```text
 //! T1 has locked a, and wants b        T2, which is younger, has locked b, and wants a
-//! T2 waits for T1 until its deadline  T1 waits briefly for T2, and then executes its command once more
-//! b is still locked, so the shard aborts T1, and T2 gets a
+//! T1 waits briefly for T2             T2 waits for T1 until its deadline
+//! T1 executes its command once more
+//! b is still locked: T1 is aborted    T2 gets a
 //! ```
 
 use std::time::Duration;
@@ -91,7 +90,18 @@ impl Blocker {
     }
 }
 
+impl From<BlockingLock> for Blocker {
+    fn from(BlockingLock { lock, is_expedited }: BlockingLock) -> Self {
+        Self {
+            lock,
+            is_expedited,
+            attempt_time: Duration::ZERO,
+        }
+    }
+}
+
 /// How a command's wait in the lock queue has ended.
+#[derive(PartialEq, Eq)]
 enum WaitEnd {
     /// There is nothing left to wait for: the holder and the earlier waiters are gone, or the leadership has changed.
     Ready,
@@ -125,39 +135,31 @@ impl Replica {
             operation,
             may_wait_for_younger: holds_locks_elsewhere(operation),
         };
+
         let queue = &self.sequencer.locks;
-        // Few commands wait, so their future is boxed.
-        let wait = |waiter, blocker| {
-            running.limit_to(operation);
-            Box::pin(self.wait_and_execute(waiter, blocker, submission, deadlines))
-        };
-
-        // The command has already met a lock, so another attempt would be in vain.
-        if let Some(BlockingLock { lock, is_expedited }) = blocked_by {
-            let blocker = Blocker {
-                lock,
-                is_expedited,
-                attempt_time: Duration::ZERO,
+        let (waiter, blocker) = if let Some(blocked_by) = blocked_by {
+            // The command has already met a lock, so another attempt would be in vain.
+            (queue.join(id, operation), Some(Blocker::from(blocked_by)))
+        } else if let Some(waiter) = queue.join_others(id, operation) {
+            // The command must not overtake others that wait for the same keys.
+            (waiter, None)
+        } else {
+            // Usually, this first attempt succeeds.
+            let began = Instant::now();
+            let blocker = match self
+                .sequencer
+                .execute(submission, deadlines.command)
+                .await?
+            {
+                Outcome::Refused(Refusal::Locked(lock)) => Blocker::new(lock, began),
+                outcome => return Ok(outcome),
             };
-            return wait(queue.join(id, operation), Some(blocker)).await;
-        }
-
-        // The command must not overtake others that wait for the same keys.
-        if let Some(waiter) = queue.join_others(id, operation) {
-            return wait(waiter, None).await;
-        }
-
-        // Usually, this first attempt succeeds.
-        let began = Instant::now();
-        let blocker = match self
-            .sequencer
-            .execute(submission, deadlines.command)
-            .await?
-        {
-            Outcome::Refused(Refusal::Locked(lock)) => Blocker::new(lock, began),
-            outcome => return Ok(outcome),
+            (queue.join(id, operation), Some(blocker))
         };
-        wait(queue.join(id, operation), Some(blocker)).await
+
+        running.limit_to(operation);
+        // Few commands wait, so their future is boxed.
+        Box::pin(self.wait_and_execute(waiter, blocker, submission, deadlines)).await
     }
 
     /// Alternates between waiting and executing, until no lock refuses the command.
@@ -187,36 +189,19 @@ impl Replica {
             }
 
             let lock = blocker.map(|blocker| blocker.lock);
-            let listed = lock.as_ref().map(|lock| {
-                let obstacle = Obstacle {
-                    key: lock.key.clone(),
-                    holder: LockOwner::unknown(lock.txn.unique),
-                };
-                self.waiting_commands.enter(submission.id.unique, obstacle)
-            });
-            let wait_end = self
-                .wait_for_turn(&mut waiter, lock.as_ref(), until)
-                .await?;
-            drop(listed);
-            match (wait_end, lock) {
-                (WaitEnd::Ready, _) => {}
-
-                // The brief wait has ended, so this may be a deadlock. The command takes its original rank again,
-                // and is executed with the note that it can't wait for a younger holder. If such a holder still
-                // has the lock, the shard aborts the command's transaction.
-                (WaitEnd::TimedOut, _) if risks_deadlock => {
+            let wait = self.wait_for_turn(&mut waiter, submission.id, lock.as_ref(), until);
+            if wait.await? == WaitEnd::TimedOut {
+                if risks_deadlock {
+                    // The brief wait has ended, so this may be a deadlock. The command takes its original rank again,
+                    // and may no longer wait for a younger holder. If one still has the lock, the shard aborts the
+                    // command's transaction.
                     risks_deadlock = false;
                     submission.may_wait_for_younger = false;
                     waiter.reset_rank();
-                }
-
-                // The deadline for locks has passed. Tell the caller which lock has refused the command.
-                (WaitEnd::TimedOut, Some(lock)) => {
+                } else if let Some(lock) = lock {
                     return Ok(Outcome::Refused(Refusal::Locked(lock)));
                 }
-
-                // The command has only waited behind other waiters. No lock has refused it yet, so it gets an attempt.
-                (WaitEnd::TimedOut, None) => {}
+                // A command that has only waited behind other waiters still gets its first attempt.
             }
 
             let began = Instant::now();
@@ -248,9 +233,18 @@ impl Replica {
     async fn wait_for_turn(
         &self,
         waiter: &mut LockWaiter<'_>,
+        id: RequestId,
         lock: Option<&Lock>,
         deadline: Instant,
     ) -> Result<WaitEnd> {
+        // Operators can list the waiting commands.
+        let _listed = lock.map(|lock| {
+            let obstacle = Obstacle {
+                key: lock.key.clone(),
+                holder: LockOwner::unknown(lock.txn.unique),
+            };
+            self.waiting_commands.enter(id.unique, obstacle)
+        });
         let _timer = WaitTimer::start(WaitCause::Lock);
         let mut leadership = self.group.watch_leadership();
         let token = leadership.borrow().token();

@@ -24,27 +24,26 @@
 //!
 //! [Ongaro's dissertation]: https://github.com/ongardie/dissertation
 
+mod leader;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OnceCell, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::local_replicas::LocalReplicas;
 use crate::peer_call::{CallKind, PeerCall};
-use crate::replica::Replica;
-use crate::shard_reads::leader::{KeysQuery, KeysReply, RecordBudget};
+use crate::shard_reads::leader::{KeysQuery, KeysReply};
 use crate::timestamps::Allocation;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
 use kvorum_platform::{FutureSet, Gathering, task};
-use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{ClusterVersion, Error, NodeId, Result, ShardId, Timestamp};
+pub use leader::answer;
 
 /// Requests read indexes from a leader.
 pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> =
@@ -452,102 +451,5 @@ fn check_answered(reply: ReadIndexReply, leader: NodeId) -> Result<ReadIndexRepl
         ReadIndexReply::Failed { reason } => Err(Error::unavailable(format!(
             "node {leader} can't return a read index: {reason}"
         ))),
-    }
-}
-
-/// Handles a request from another node for read indexes of shards that this node leads. Errors of single queries are
-/// part of the reply.
-pub async fn answer(
-    replicas: Arc<LocalReplicas>,
-    request: ReadIndexRequest,
-) -> Result<Vec<ReadIndexReply>> {
-    let ReadIndexRequest {
-        from,
-        timeout_ms,
-        queries,
-    } = request;
-    let [.., slowest] = &TIERS;
-    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(slowest.timeout);
-    let shared = SharedByQueries::default();
-
-    let mut replies = Vec::with_capacity(queries.len());
-    for query in queries {
-        let granted = answer_query(&replicas, query, from, &shared, deadline);
-        replies.push(reply_of(granted, deadline));
-    }
-    Ok(join_all(replies).await)
-}
-
-/// What the queries of one message share.
-#[derive(Default)]
-struct SharedByQueries {
-    /// The first query that asks for a new timestamp allocates it. All reads of the message arrived before that.
-    timestamp: OnceCell<Result<LeaderReply<Allocation>>>,
-    records: RecordBudget,
-}
-
-/// Answers one query of the node `from`.
-async fn answer_query(
-    replicas: &LocalReplicas,
-    query: ReadIndexQuery,
-    from: NodeId,
-    shared: &SharedByQueries,
-    deadline: Instant,
-) -> Result<ReadIndexReply> {
-    let ReadIndexQuery { shard, requirement } = query;
-    let replica = replicas
-        .of(shard)
-        .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
-    if let Some(need @ ReadRequirement::Keys(query)) = &requirement {
-        replica.note_follower_read(need);
-        let index = replica.confirm_for(from, need, deadline).await?;
-        let reply = replica.reply_with_keys(from, query, index, replicas, &shared.records);
-        return Ok(ReadIndexReply::Keys(reply.await));
-    }
-    if let Some(requirement) = requirement {
-        return Ok(ReadIndexReply::Index(GrantedIndex {
-            index: replica.read_index(from, &requirement, deadline).await?,
-            timestamp: None,
-        }));
-    }
-
-    // A query without a requirement asks for a new timestamp. Its index must include all writes up to that timestamp.
-    let allocate_once = || Box::pin(allocate(&replica, from, deadline));
-    let timestamp = shared.timestamp.get_or_init(allocate_once).await.clone()?;
-    let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
-    if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
-        requirement = ReadRequirement::Latest(Vec::new());
-    }
-    let index = replica.read_index(from, &requirement, deadline).await?;
-    Ok(ReadIndexReply::Index(GrantedIndex {
-        index,
-        timestamp: Some(timestamp),
-    }))
-}
-
-/// Allocates a timestamp for the node `from`, if this node runs the oracle.
-async fn allocate(
-    replica: &Replica,
-    from: NodeId,
-    deadline: Instant,
-) -> Result<LeaderReply<Allocation>> {
-    let allocation = replica.context.timestamps.take_for(from);
-    let allocation = tokio::time::timeout_at(deadline + MAJORITY_TIMEOUT, allocation).await;
-    allocation.map_err(|_| {
-        Error::unavailable("the timestamp oracle has not heard from a majority in time")
-    })?
-}
-
-/// Converts the result of a query. After `deadline`, any error counts as a timeout.
-async fn reply_of(
-    read_index: impl Future<Output = Result<ReadIndexReply>>,
-    deadline: Instant,
-) -> ReadIndexReply {
-    match read_index.await {
-        Ok(reply) => reply,
-        Err(error) if Instant::now() < deadline => ReadIndexReply::Failed {
-            reason: error.message,
-        },
-        Err(_) => ReadIndexReply::Timeout,
     }
 }

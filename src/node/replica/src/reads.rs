@@ -1,8 +1,8 @@
 //! Reads rows from one replica on this node, which may be the leader or a follower. Before a read, the replica must be
 //! [ready](crate::readiness) for it.
 //!
-//! A *hold* keeps garbage collection from removing the versions that a read needs. Locks are only returned here: the caller
-//! resolves them, and passes the outcomes of their transactions to the next attempt as `resolved`.
+//! If a read finds locks, it only returns them. The caller resolves them, and passes the outcomes of their transactions to the
+//! next attempt as `resolved`. While a read runs, its *hold* keeps garbage collection from removing the versions that it needs.
 //!
 //! A read at a timestamp checks the safe point in two states, because a Raft snapshot can replace the data meanwhile:
 //!

@@ -1,7 +1,7 @@
 //! Decides when a long poll must read the changelog.
 //!
-//! A replica's *counters* are the numbers of its changelog rows and of its locks. They are cheap to read, so the changelog
-//! is read only if they have changed, and once more after the timeout.
+//! Reading the changelog after each entry would be expensive. So a poll compares the replica's *counters*, the numbers of its
+//! changelog rows and of its locks. It reads only if they have changed, and once more after the timeout.
 //!
 //! Entries are applied concurrently, so a check reads the closed timestamp both before and after the counters:
 //!

@@ -1,20 +1,19 @@
-//! Waits until a replica has new changes.
+//! Waits until a replica has new changes. For example, a request waits for changes of `a..m` after the timestamp 10:
 //!
 //! ```text
-//! observe the counters ── read the changelog if they have changed ── changes: return them
-//!        ^                                                        └─ none: wait for an entry with its keys ─┐
-//!        └──────────────────────────────────────────────────────────────────────────────────────────────────┘
+//! the replica applies   the request
+//!                       reads the changelog up to 12, and finds nothing
+//! put x at 15           keeps sleeping
+//! put b at 17           wakes up, reads the changelog after 15, and returns the change of b
 //! ```
 //!
-//! The *counters* are the numbers of the replica's changelog rows and of its locks. They are cheap to read, and a
-//! [`ChangeDetector`] uses them to decide whether the changelog must be read. The *closed timestamp* is that of the last
-//! applied command. A page's `through` is the timestamp up to which it is complete, where the next read continues.
-//!
-//! A request that has read everything, and has found no lock, is *quiet*: it sleeps until an entry touches its
-//! [range](RangeWatch), and never reads the changes in between. Any other request checks after each entry.
+//! The request may sleep through other keys' entries because it is *quiet*: it has read everything, and has found no lock.
+//! A [`RangeWatch`] wakes it. Any other request checks after each entry, and its [`ChangeDetector`] decides whether the
+//! changelog must be read again.
 
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::detector::{ChangeCounters, ChangeDetector, Observation};
@@ -22,7 +21,7 @@ use super::{check_not_truncated, page_request};
 use crate::blocking_reads::consume_page_budget;
 use crate::replica::Replica;
 use kvorum_memory::{CallMemory, Purpose, Reservation};
-use kvorum_multiraft::{Leadership, RangeWatch};
+use kvorum_multiraft::{ApplyProgress, Leadership, RangeWatch};
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
 use kvorum_types::{KeyRange, Lock, Result, Timestamp, limits};
@@ -46,41 +45,36 @@ pub enum WaitContent {
     Changes { before_images: bool },
 }
 
-/// The result of waiting for changes. There are three cases:
-///
-/// ```text
-///                                                     page                  available
-/// no changes before the timeout                       empty                 None
-/// changes, which are included                         has the changes       Some
-/// changes, which the caller must request separately   empty                 Some
-/// ```
+/// The result of waiting for changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChangesWait {
-    /// The changes after the requested position. Empty with [`WaitContent::Timestamp`], if the changes are too
-    /// large, and if there were no new changes before the timeout.
-    pub page: ChangesPage,
-    /// New changes can be read up to this timestamp. `None` if there were no new changes before the timeout.
-    pub available: Option<Timestamp>,
+pub enum ChangesWait {
+    /// There are no changes up to `through`.
+    Unchanged { through: Timestamp },
+    /// The next changes. The page has at least one transaction.
+    Changes(ChangesPage),
+    /// There are changes in `after < timestamp <= through`, and none before. The caller must request them separately,
+    /// because it has asked only for their timestamp, or because they are too large.
+    Omitted {
+        after: Timestamp,
+        through: Timestamp,
+    },
 }
 
 impl ChangesWait {
-    /// Returns the result of a wait that has found changes after `position`.
-    fn with_changes(mut page: ChangesPage, position: Timestamp) -> Self {
-        let available = Some(page.through);
-        // If the changes were omitted, the caller's position must not move past them.
+    /// Returns the result for the page of a plan with changes. The page can still be empty.
+    fn from_page(after: Timestamp, page: ChangesPage) -> Self {
         if page.transactions.is_empty() {
-            page = empty_page(position);
+            let through = page.through;
+            return Self::Omitted { after, through };
         }
-        Self { page, available }
+        Self::Changes(page)
     }
 }
 
 /// The result of one read of the changelog.
-struct NewChanges {
-    /// Empty if there are no changes, but also if `read_page` has omitted them. `has_changes` tells these cases apart.
-    page: ChangesPage,
-    has_changes: bool,
-    /// The lock before which the page has ended.
+struct ChangelogRead {
+    found: ChangesWait,
+    /// The lock before which the read has ended.
     blocked_by: Option<Lock>,
     /// Covers the page while it waits for its caller's task.
     memory: Option<Reservation>,
@@ -122,25 +116,21 @@ impl Replica {
             let is_last_check = Instant::now() >= until;
             if let Some(up_to) = detector.next_read(observed, is_last_check) {
                 checked_at = Instant::now();
-                let position = detector.unchanged_through;
-                let request = page_request(ranges, position, up_to, content);
+                let request = page_request(ranges, detector.unchanged_through, up_to, content);
                 let new = self.read_new_changes(request, content).await?;
-                if new.has_changes {
-                    return Ok(ChangesWait::with_changes(new.page, position));
-                }
+                let ChangesWait::Unchanged { through } = new.found else {
+                    return Ok(new.found);
+                };
 
                 is_unlocked |= new.blocked_by.is_none();
-                let must_read_again =
-                    detector.record_read(observed.counters, up_to, new.page.through);
+                let must_read_again = detector.record_read(observed.counters, up_to, through);
                 if must_read_again && !is_last_check {
                     continue;
                 }
             }
             if is_last_check {
-                return Ok(ChangesWait {
-                    page: empty_page(detector.unchanged_through),
-                    available: None,
-                });
+                let through = detector.unchanged_through;
+                return Ok(ChangesWait::Unchanged { through });
             }
 
             let is_quiet = is_unlocked
@@ -150,41 +140,36 @@ impl Replica {
             if is_quiet {
                 let untouched_through = self.wait_quietly(&watch, until).await;
                 detector.unchanged_through = detector.unchanged_through.max(untouched_through);
-                continue;
+            } else {
+                let next_entry = self.wait_for_entry(&mut applied, checked_at + CHECK_INTERVAL);
+                // After the timeout, the loop checks once more.
+                let _ = tokio::time::timeout_at(until, next_entry).await;
             }
-
-            // Wait for the next applied entry, but check at most once in each `CHECK_INTERVAL`.
-            let next_apply = async {
-                if applied.changed().await.is_err() {
-                    // The Raft group was restarted, so this channel reports no more progress. Wait for the
-                    // timeout.
-                    std::future::pending::<()>().await;
-                }
-                self.announce_subscribers();
-                tokio::time::sleep_until(checked_at + CHECK_INTERVAL).await;
-            };
-            // Check once more after the timeout.
-            let _ = tokio::time::timeout_at(until, next_apply).await;
         }
+    }
+
+    /// Waits for the next applied entry, and at least until `not_before`.
+    async fn wait_for_entry(
+        &self,
+        applied: &mut watch::Receiver<ApplyProgress>,
+        not_before: Instant,
+    ) {
+        if applied.changed().await.is_err() {
+            // The Raft group was restarted, so this channel reports no more progress.
+            std::future::pending::<()>().await;
+        }
+        self.announce_subscribers();
+        tokio::time::sleep_until(not_before).await;
     }
 
     /// Waits until an entry touches the range of a quiet request, or until `until`. Returns a timestamp up to which the range
     /// has no changes.
     async fn wait_quietly(&self, watch: &RangeWatch, until: Instant) -> Timestamp {
-        // One of the quiet requests wakes up for each entry, to tell the leader about all of them.
-        let announce = async {
-            let _turn = self.announcer.lock().await;
-            let mut applied = self.group.watch_applied();
-            while applied.changed().await.is_ok() {
-                self.announce_subscribers();
-            }
-            std::future::pending().await
-        };
         tokio::select! {
             biased;
             () = watch.touched() => self.announce_subscribers(),
             () = tokio::time::sleep_until(until) => {}
-            () = announce => {}
+            () = self.keep_announcing() => {}
         }
 
         // Read the closed timestamp first: the entries up to it have reported their keys by then.
@@ -228,7 +213,7 @@ impl Replica {
         &self,
         request: ChangesRequest,
         content: WaitContent,
-    ) -> Result<NewChanges> {
+    ) -> Result<ChangelogRead> {
         consume_page_budget().await;
         kvorum_platform::count_work("changelog_reads", 1);
         let range = shard::span_of(&request.ranges);
@@ -284,7 +269,7 @@ impl Replica {
     }
 }
 
-/// Reads the changes of a waiting request. One change can wake thousands of requests. So the page is left empty if it is
+/// Reads the changes of a waiting request. One change can wake thousands of requests. So the page is omitted if it is
 /// large, or if `call` has no memory for it. The caller then requests the changes separately, and waits for the memory.
 fn read_page(
     state: &ShardState,
@@ -292,12 +277,11 @@ fn read_page(
     request: &ChangesRequest,
     content: WaitContent,
     call: &CallMemory,
-) -> Result<NewChanges> {
+) -> Result<ChangelogRead> {
     let mut plan = ChangesPagePlan::new(view, state, request)?;
     let blocked_by = plan.blocked_by.take();
     let max_bytes = plan.max_page_bytes(request);
-    let has_changes = !plan.is_empty();
-    let wants_values = has_changes && content != WaitContent::Timestamp;
+    let wants_values = !plan.is_empty() && content != WaitContent::Timestamp;
     let is_small = plan.rest.is_none() && max_bytes <= MAX_WAKING_PAGE_BYTES;
 
     // The values are read only if memory has been reserved for them. Reserve twice their size, because encoding copies
@@ -306,24 +290,21 @@ fn read_page(
     if wants_values && is_small {
         memory = call.reserve(Purpose::Results, 2 * max_bytes).ok();
     }
-    let page = match memory {
-        Some(_) => plan.read_values(view, request)?,
-        None => empty_page(plan.through),
+
+    let after = request.after;
+    let through = plan.through;
+    let found = if plan.is_empty() {
+        ChangesWait::Unchanged { through }
+    } else if memory.is_none() {
+        ChangesWait::Omitted { after, through }
+    } else {
+        ChangesWait::from_page(after, plan.read_values(view, request)?)
     };
-    Ok(NewChanges {
-        page,
-        has_changes,
+    Ok(ChangelogRead {
+        found,
         blocked_by,
         memory,
     })
-}
-
-fn empty_page(through: Timestamp) -> ChangesPage {
-    ChangesPage {
-        transactions: Vec::new(),
-        through,
-        rest: None,
-    }
 }
 
 #[cfg(test)]
@@ -333,9 +314,8 @@ mod tests {
     use crate::single_replica::SingleReplica;
     use kvorum_types::codec::keyspace;
 
-    /// Waits for changes to user keys after a timestamp. Returns the timestamps of the changes, and the
-    /// result of the wait.
-    async fn next_changes(replica: &Replica, after: Timestamp) -> (Vec<Timestamp>, ChangesWait) {
+    /// Waits for changes to user keys after a timestamp. Returns the timestamps of the changes.
+    async fn next_changes(replica: &Replica, after: Timestamp) -> Vec<Timestamp> {
         let content = WaitContent::Changes {
             before_images: false,
         };
@@ -343,16 +323,11 @@ mod tests {
         let waited = replica
             .wait_for_changes(&[range], after, content, Duration::from_secs(60))
             .await;
-        let waited = waited.expect("changes");
-        (
-            waited
-                .page
-                .transactions
-                .iter()
-                .map(|changes| changes.commit_ts)
-                .collect(),
-            waited,
-        )
+        let Ok(ChangesWait::Changes(page)) = waited else {
+            panic!("expected changes: {waited:?}")
+        };
+        let transactions = page.transactions.iter();
+        transactions.map(|changes| changes.commit_ts).collect()
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -363,11 +338,7 @@ mod tests {
         let first = store.put("a").await;
         // This batch has no timestamps yet, so it blocks all reads at new timestamps.
         let batch = replica.barrier().open(ReadWriteSet::default());
-        let (found, waited) = next_changes(replica, start).await;
-        assert_eq!(
-            (found, waited.available),
-            (vec![first], Some(waited.page.through))
-        );
+        assert_eq!(next_changes(replica, start).await, [first]);
         let now = store.timestamp().await;
         let range = keyspace::user_range(&KeyRange::all());
         let soon = Instant::now() + Duration::from_millis(10);
@@ -378,7 +349,7 @@ mod tests {
         );
         drop(batch);
         // A request that is already waiting returns the next change.
-        let ((found, _), second) = tokio::join!(next_changes(replica, first), store.put("b"));
+        let (found, second) = tokio::join!(next_changes(replica, first), store.put("b"));
         assert_eq!(found, [second]);
         store.stop().await;
     }

@@ -9,6 +9,7 @@
 //! A replica has all changes up to its *closed timestamp*. A page also ends before the lock of an unfinished
 //! transaction, which may still commit. The wait is in `long_poll`.
 
+mod announcements;
 mod detector;
 mod long_poll;
 

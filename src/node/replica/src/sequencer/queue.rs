@@ -1,9 +1,9 @@
 //! The commands that wait for the next batch.
 //!
-//! The *budget* of a command limits its work, such as the size of the rows that it writes. A command is *small* if it has
-//! the small budget, and otherwise *large*. Each kind has its own queue, and a batch usually takes commands from both. If the
-//! large commands are enough for a *full* batch, which takes long to evaluate, the waiting small ones first get a batch of their
-//! own. So a small command waits for about one large command, however many of them are queued:
+//! A small command must not wait behind many large ones, whose *budgets* let them write more rows. So each kind has its own
+//! queue, and a batch usually takes commands from both. If the large commands are enough for a *full* batch, which takes long
+//! to evaluate, the waiting small ones first get a batch of their own. So a small command waits for about one large command,
+//! however many of them are queued:
 //!
 //! ```text
 //! batches   [L1]   [a b]   [L2 c]   [d]   [L3]      a and b have arrived during L1
@@ -28,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
+use kvorum_disk_policy::budget::max_batch_bytes;
 use kvorum_shard::{CommandResult, ShardCommand};
 use kvorum_types::{Error, Outcome, Result};
 
@@ -40,9 +41,6 @@ const MAX_LARGE_KEYS: usize = 1000;
 const MAX_LARGE_BYTES: usize = 1024 * 1024;
 /// A batch takes no more large commands once their budgets for written rows have this size.
 const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
-/// On a disk with little room, these budgets are limited to one such part of it. The followers may have less room than the
-/// leader, and can't divide an entry.
-const DISK_ROOM_PARTS: u64 = 32;
 
 /// Boxed, because the struct is large, and is moved through three queues.
 pub type BoxedCommand = Box<ShardCommand>;
@@ -367,7 +365,7 @@ impl WaitingCommands {
         self.has_skipped_large =
             !self.has_skipped_large && !batch.commands.is_empty() && self.has_full_batch();
         if !self.has_skipped_large && !self.large.is_empty() {
-            let part_bytes = disk_room_bytes() / DISK_ROOM_PARTS;
+            let part_bytes = max_batch_bytes(disk_room_bytes());
             let max_budgets_bytes = part_bytes.clamp(1, MAX_BUDGETS_BYTES as u64) as usize;
             self.take_large(&mut batch, now, max_budgets_bytes);
         }

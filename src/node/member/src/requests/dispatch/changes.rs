@@ -15,7 +15,7 @@ use crate::reads::ReadResponse;
 use kvorum_protocol::convert::{self, ChangesQuery};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
-use kvorum_replica::changes::WaitContent;
+use kvorum_replica::changes::{ChangesWait, WaitContent};
 use kvorum_replica::replica::Replica;
 use kvorum_shard::{ChangesPage, span_of};
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
@@ -71,11 +71,19 @@ impl Dispatcher {
             let timeout = Duration::from_millis(query.wait_ms).min(time_left);
             let wait =
                 replica.wait_for_changes(&ranges, query.after, wait_content(&query), timeout);
-            let news = wait.await?;
 
-            // New changes can be read up to `available`. The reply has 0 if none arrived before the timeout.
-            reply.available_ts = news.available.unwrap_or_default().0;
-            add_page(&mut reply, news.page)?;
+            // New changes can be read up to `available_ts`. It stays 0 if none have arrived before the timeout.
+            match wait.await? {
+                ChangesWait::Unchanged { through } => reply.through_ts = through.0,
+                ChangesWait::Changes(page) => {
+                    reply.available_ts = page.through.0;
+                    add_page(&mut reply, page)?;
+                }
+                ChangesWait::Omitted { after, through } => {
+                    reply.through_ts = after.0;
+                    reply.available_ts = through.0;
+                }
+            }
         }
 
         if !includes_offline && !query.count_only {
