@@ -5,9 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 
 use crate::calls;
-use crate::candidates::{CallTimeout, Candidates};
 use kvorum_multiraft::{Group, MultiRaft};
-use kvorum_platform::ErasedBox;
 use kvorum_replica::clocks::PeerClocks;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::peer_call::{PeerCall, PeerMessage};
@@ -26,8 +24,8 @@ pub struct NodeContext {
     pub record: NodeRecord,
     pub timestamps: TimestampBatcher,
     pub clocks: Arc<PeerClocks>,
-    multiraft: ErasedBox<Arc<MultiRaft>>,
-    replicas: ErasedBox<Arc<LocalReplicas>>,
+    multiraft: Arc<MultiRaft>,
+    replicas: Arc<LocalReplicas>,
 }
 
 impl NodeContext {
@@ -43,8 +41,8 @@ impl NodeContext {
             record,
             clocks: Arc::new(PeerClocks::new(&multiraft, timestamps.clone())),
             timestamps,
-            multiraft: ErasedBox::new(multiraft),
-            replicas: ErasedBox::new(Arc::default()),
+            multiraft,
+            replicas: Arc::default(),
         }
     }
 
@@ -117,27 +115,19 @@ impl NodeContext {
         call: PeerCall<Q, R>,
         request: &Q,
     ) -> Result<R> {
-        let call = &call;
-
-        // `try_each` tries the next node after an `Err`. So an error that another node can't fix is wrapped in `Ok`.
-        let send = |node, timeout| async move {
-            match call.send(&self.multiraft, node, request, timeout).await {
-                Ok(reply) => Ok(Ok(reply)),
+        let mut last_error = None;
+        for node in self.possible_system_leaders() {
+            let reply = call.send(&self.multiraft, node, request, SYSTEM_OPERATION_TIMEOUT);
+            match reply.await {
+                // The node is unreachable or is not the leader, so try the next one.
                 Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) => {
-                    Err(error)
+                    last_error = Some(error);
                 }
-                Err(error) => Ok(Err(error)),
+                result => return result,
             }
-        };
-
-        let candidates = Candidates {
-            nodes: self.possible_system_leaders(),
-            limit: CallTimeout::Each(SYSTEM_OPERATION_TIMEOUT),
-            follow_hints: false,
-        };
-        candidates
-            .try_each("the leader of the system shard is unknown: retry", send)
-            .await?
+        }
+        let no_leader = || Error::unavailable("the leader of the system shard is unknown: retry");
+        Err(last_error.unwrap_or_else(no_leader))
     }
 
     fn possible_system_leaders(&self) -> Vec<NodeId> {
