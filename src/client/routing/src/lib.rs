@@ -16,6 +16,7 @@ pub mod request;
 pub mod retry;
 pub mod router;
 pub mod shard_map;
+pub mod shard_table;
 mod transport;
 
 use std::collections::HashMap;

@@ -16,10 +16,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::shard_table::{ShardRoute, ShardTable};
 use kvorum_load_balancer::Candidate;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::keyspace::{USER, user_range};
-use kvorum_types::{KeyRange, Moved, NodeId, Result, ShardDescriptor, ShardId};
+use kvorum_types::{KeyRange, Moved, NodeId, Result, ShardId};
 
 /// The part of the cluster that a request is for.
 #[derive(Clone, Copy, Debug)]
@@ -54,20 +55,13 @@ impl RequestTarget {
     }
 }
 
-#[derive(Clone, Debug)]
-struct ShardRoute {
-    shard: ShardDescriptor,
-    leader: Option<NodeId>,
-}
-
 /// The shard map as the client knows it. It may be outdated.
 #[derive(Clone, Debug, Default)]
 pub struct ShardRouter {
     nodes: BTreeMap<NodeId, Arc<str>>,
     /// The zones of the nodes. Nodes without a zone are missing.
     zones: BTreeMap<NodeId, Arc<str>>,
-    /// The known shards, sorted by key. Their ranges don't overlap.
-    routes: Vec<ShardRoute>,
+    shards: ShardTable,
 }
 
 impl ShardRouter {
@@ -87,38 +81,16 @@ impl ShardRouter {
             }
         }
 
+        let mut placements = Vec::with_capacity(map.shards.len());
         for placement in &map.shards {
-            let Some(shard) = placement.shard.clone() else {
-                continue;
-            };
-            let shard = convert::descriptor_from_proto(shard)?;
-            let leader = match placement.leader {
-                0 => old.route(shard.id).and_then(|route| route.leader),
-                node => Some(NodeId(node)),
-            };
-            router.insert(ShardRoute { shard, leader });
-        }
-
-        for route in &old.routes {
-            if router.is_older_than(&route.shard) {
-                router.insert(route.clone());
+            if let Some(shard) = placement.shard.clone() {
+                let shard = convert::descriptor_from_proto(shard)?;
+                placements.push((shard, NodeId(placement.leader)));
             }
         }
+        router.shards = ShardTable::new(placements, &old.shards);
+        router.shards.keep_newer(&old.shards);
         Ok(router)
-    }
-
-    /// Whether `shard` is newer than what this map has for the same shard, or else for the same keys.
-    fn is_older_than(&self, shard: &ShardDescriptor) -> bool {
-        if let Some(route) = self.route(shard.id) {
-            return route.shard.epoch < shard.epoch;
-        }
-
-        // After a split, some nodes don't know the new shard yet. Its epoch is higher than the old one of
-        // the shard that was split.
-        self.routes
-            .iter()
-            .filter(|route| route.shard.range.intersect(&shard.range).is_some())
-            .all(|route| route.shard.epoch < shard.epoch)
     }
 
     pub fn leader_of(&self, destination: Destination<'_>) -> Option<NodeId> {
@@ -258,39 +230,30 @@ impl ShardRouter {
             && !hinted.range.is_empty()
         {
             shard_id = Some(hinted.id);
-            let known = self.route(hinted.id);
-            if known.is_none_or(|known| known.shard.epoch < hinted.epoch) {
-                let leader = known.and_then(|known| known.leader);
-                self.insert(ShardRoute {
-                    shard: hinted.clone(),
-                    leader,
-                });
-            }
+            self.shards.update(hinted);
         }
 
         let Some(hint) = &moved.leader else {
             return false;
         };
         self.nodes.insert(hint.node, hint.grpc_addr.as_str().into());
-        let Some(route) = shard_id.and_then(|id| self.route_mut(id)) else {
-            return false;
-        };
-        route.leader = Some(hint.node);
-        true
+        shard_id.is_some_and(|shard| self.shards.set_leader(shard, hint.node))
     }
 
     /// Forgets that `node` leads `shard`, after the node was unreachable or replied that it is not the
     /// leader.
     pub fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
-        if let Some(route) = self.route_mut(shard) {
-            route.leader.take_if(|leader| *leader == node);
-        }
+        self.shards.forget_leader(shard, node);
     }
 
     /// Splits a range of user keys at the shard boundaries in the map.
     pub fn split_by_shard(&self, range: &KeyRange) -> Vec<KeyRange> {
         let internal = user_range(range);
-        let starts = self.routes.iter().map(|route| &route.shard.range.start);
+        let starts = self
+            .shards
+            .routes()
+            .iter()
+            .map(|route| &route.shard.range.start);
         let inside = |start: &&Bytes| **start > internal.start && internal.contains(start);
         let mut pieces = Vec::new();
         let mut from = internal.start.clone();
@@ -314,9 +277,8 @@ impl ShardRouter {
             end.as_ref()
                 .is_none_or(|end| route.shard.range.start < *end)
         };
-        let (before, rest) = self
-            .routes
-            .split_at(self.routes.partition_point(starts_before));
+        let routes = self.shards.routes();
+        let (before, rest) = routes.split_at(routes.partition_point(starts_before));
         let further = rest.partition_point(starts_inside);
 
         let start_of = |route: &ShardRoute| route.shard.range.start.clone();
@@ -330,72 +292,28 @@ impl ShardRouter {
     /// include their keyspace byte.
     pub fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {
         let inside = self
-            .routes
+            .shards
+            .routes()
             .iter()
             .filter_map(|route| route.shard.range.intersect(range));
         inside.map(|part| part.start).collect()
     }
 
-    fn route(&self, shard: ShardId) -> Option<&ShardRoute> {
-        self.routes.iter().find(|route| route.shard.id == shard)
-    }
-
-    fn route_mut(&mut self, shard: ShardId) -> Option<&mut ShardRoute> {
-        self.routes.iter_mut().find(|route| route.shard.id == shard)
-    }
-
     fn locate(&self, destination: Destination<'_>) -> Option<&ShardRoute> {
+        let shards = &self.shards;
         match destination {
             // Bounds are internal keys: a keyspace byte, followed by the key. This tests `bound <= [USER] + key`,
             // without allocating the right side.
-            Destination::Key(key) => self.find(|bound| bound.split_first() <= Some((&USER, key))),
+            Destination::Key(key) => shards.find(|bound| bound.split_first() <= Some((&USER, key))),
             Destination::Below(end) => {
                 let below = KeyRange::new(Bytes::new(), end.map(Bytes::copy_from_slice));
                 let end = user_range(&below).end?;
-                self.find(|bound| *bound < end)
+                shards.find(|bound| *bound < end)
             }
-            Destination::Internal(key) => self.find(|bound| *bound <= key),
-            Destination::System => self.route(ShardId::SYSTEM),
+            Destination::Internal(key) => shards.containing(key),
+            Destination::System => shards.get(ShardId::SYSTEM),
             Destination::Any => None,
         }
-    }
-
-    /// Returns the shard that contains a key. `is_reached` tells whether a bound is at or before this key.
-    fn find(&self, is_reached: impl Fn(&Bytes) -> bool) -> Option<&ShardRoute> {
-        // The shards are sorted by key. Only the last shard that starts at or before the key can contain it.
-        let count = self
-            .routes
-            .partition_point(|route| is_reached(&route.shard.range.start));
-        let route = self.routes[..count].last()?;
-        match &route.shard.range.end {
-            Some(end) if is_reached(end) => None,
-            _ => Some(route),
-        }
-    }
-
-    /// Inserts a shard. The new entry replaces the previous entry with the same id. The shard's range is
-    /// removed from all other entries.
-    fn insert(&mut self, new: ShardRoute) {
-        let range = new.shard.range.clone();
-        let mut routes = Vec::with_capacity(self.routes.len() + 1);
-        for route in self.routes.drain(..) {
-            if route.shard.id == new.shard.id {
-                continue;
-            }
-            if route.shard.range.intersect(&range).is_none() {
-                routes.push(route);
-                continue;
-            }
-            for part in route.shard.range.without([&range]) {
-                let mut left = route.clone();
-                left.shard.range = part;
-                routes.push(left);
-            }
-        }
-
-        routes.push(new);
-        routes.sort_by(|a, b| a.shard.range.start.cmp(&b.shard.range.start));
-        self.routes = routes;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use kvorum_types::codec::keyspace::{system_range, user_key};
-use kvorum_types::{Epoch, LeaderHint};
+use kvorum_types::{Epoch, LeaderHint, ShardDescriptor};
 
 fn descriptor(id: u64, start: &str, end: Option<&str>, epoch: u64) -> ShardDescriptor {
     let range = KeyRange::new(

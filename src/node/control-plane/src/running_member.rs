@@ -12,8 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::discarded_writes;
+use crate::disk::monitor::DiskMonitor;
+use crate::disk::reclaim;
 use crate::maintenance::compaction::Compactor;
-use crate::maintenance::disk_reclaim;
 use crate::maintenance::{expiry, gc};
 use crate::membership::{own_record, rebuild};
 use crate::placement::{Placement, redundancy};
@@ -22,7 +23,7 @@ use crate::store::OpenStore;
 use crate::{identity, leadership_transfer};
 use kvorum_member::access::{self, DelegatedClients};
 use kvorum_member::config::NodeConfig;
-use kvorum_member::disk_monitor::{self, DiskMonitor};
+use kvorum_member::disk_space;
 use kvorum_member::internal_client::InternalClient;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_member::member::Member;
@@ -129,7 +130,7 @@ impl RunningMember {
 
         // Create the handling of requests and transactions.
         let stopping = CancellationToken::new();
-        let router = TxnRouter::new(&member.transactions, stopping.clone());
+        let router = TxnRouter::new(&member.transactions);
         let (blocking_locks, expediter) = txn_driver::expediter(router.clone());
         let node = Arc::new(FeatureContext {
             member: member.clone(),
@@ -222,7 +223,7 @@ impl RunningMember {
             let interval = gc::gc_interval(config.changelog);
             self.spawn(compactor.clone().run(member.clone(), interval));
         }
-        self.spawn(disk_reclaim::run(member.clone(), compactor.clone()));
+        self.spawn(reclaim::run(member.clone(), compactor.clone()));
         task::spawn(gc::run(
             member,
             compactor.clone(),
@@ -237,7 +238,10 @@ impl RunningMember {
             stopping.clone(),
         ));
         self.placement.start_tasks(stopping);
-        task::spawn(txn_driver::run_recovery(node.rows.router.clone()));
+        task::spawn(txn_driver::run_recovery(
+            node.rows.router.clone(),
+            stopping.clone(),
+        ));
     }
 
     /// Runs an operator's compaction in its own task, which ends only with the compaction or the member.
@@ -336,8 +340,8 @@ impl RunningMember {
             &self.rules_writer,
             access::RulesWriter::answer,
         );
-        handlers.add(disk_monitor::CALL, &member.disk, disk_monitor::answer);
-        handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
+        handlers.add(disk_space::CALL, &member.disk, disk_space::answer);
+        handlers.add(reclaim::CALL, member, reclaim::answer);
         handlers.add(clocks::CALL, &member.clocks, clocks::PeerClocks::answer);
         handlers.add(protections::CALL, &self.rows, protections::answer);
         handlers.add(history::CALL, &self.oracle, history::answer);
@@ -352,7 +356,7 @@ impl RunningMember {
     /// store.
     pub async fn shutdown(&self) -> Result<()> {
         leadership_transfer::transfer_all(self.member.multiraft()).await;
-        self.rows.router.drain().await;
+        self.member.transactions.drain().await;
         self.stopping.cancel();
         let stopped = self.member.multiraft().shutdown().await;
         // The oracle and its client refer to each other, and would keep the store open.

@@ -18,7 +18,7 @@ use crate::member::{Member, upgrade};
 use crate::reads::ReplicaReader;
 use crate::system_records::SystemRecords;
 use crate::txn_driver::{self, TxnRouter};
-use kvorum_health::disk_space::SpaceNeed;
+use kvorum_disk_policy::writes::SpaceNeed;
 use kvorum_platform::task;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
@@ -316,9 +316,9 @@ impl InternalRows {
 
     /// Checks that the shard of a key has disk space for new data. Commits check this only in the keyspaces for data.
     pub async fn check_space(&self, key: &Bytes) -> Result<()> {
-        self.router
-            .check_space(|| vec![(key, SpaceNeed::Lasting)])
-            .await
+        let member = self.member()?;
+        let needs = || vec![(key, SpaceNeed::Lasting)];
+        member.disk.admit(&member.context, needs).await
     }
 
     /// Commits a transaction that has read the keys `reads` at the timestamp `start`. Returns its commit

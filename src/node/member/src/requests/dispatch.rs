@@ -31,7 +31,7 @@ use super::{backup, locks, protections};
 use crate::internal_rows;
 use crate::node_context::NodeContext;
 use crate::reads::{ReadResponse, ReplicaReader};
-use kvorum_health::disk_space::needs_of_command;
+use kvorum_disk_policy::writes::needs_of_command;
 use kvorum_protocol::convert::{self, ValidatedRequest};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -66,7 +66,7 @@ impl Dispatcher {
                 write_checks.push((feature.keyspace(), check));
             }
         }
-        node.rows.router.set_write_checks(write_checks);
+        node.member.transactions.write_checks.set(write_checks);
 
         Self {
             history: Arc::new(HistoryStart::new(node.member.context.clone())),

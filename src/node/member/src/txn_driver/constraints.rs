@@ -4,20 +4,55 @@
 //! ([`WriteConstraints`]). Before a commit begins, the feature of each rule adds reads and writes to it, or rejects it.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
-use super::router::TxnRouter;
+use super::router::{ATTEMPT_TIMEOUT, TxnRouter};
 use super::wire::{TxnReply, TxnRequest};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert;
-use kvorum_shard::WriteConstraints;
+use kvorum_shard::{ShardState, WriteConstraints};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    AbortReason, Error, Outcome, Result, Timestamp, TxnId, TxnWrite, WriteConstraint,
+    AbortReason, Error, KeyRange, Outcome, Result, ShardId, Timestamp, TxnId, TxnPart, TxnWrite,
+    WriteConstraint,
 };
+
+/// Checks the new values in the ranges that a feature has constrained.
+pub trait WriteCheck: Send + Sync {
+    /// Returns the reads and writes that `commit` needs to satisfy the rule at the key `rule`, or rejects it. The
+    /// result must depend only on the snapshot at the start timestamp, in which the rule may not exist.
+    fn check<'a>(
+        &'a self,
+        rule: &'a Bytes,
+        commit: &'a TxnCommit,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<TxnPart>>;
+}
+
+/// The keyspace and the check of each feature that has one.
+#[derive(Default)]
+pub struct WriteChecks(OnceLock<Vec<(KeyRange, Weak<dyn WriteCheck>)>>);
+
+impl WriteChecks {
+    /// Registers the checks of the node's features. Only the first call has an effect.
+    pub fn set(&self, checks: Vec<(KeyRange, Weak<dyn WriteCheck>)>) {
+        self.0.get_or_init(|| checks);
+    }
+
+    /// Returns the check of the feature whose keyspace contains `rule`.
+    fn of(&self, rule: &Bytes) -> Option<Arc<dyn WriteCheck>> {
+        let checks = self.0.get()?;
+        let (_, check) = checks
+            .iter()
+            .find(|(keyspace, _)| keyspace.contains(rule))?;
+        check.upgrade()
+    }
+}
 
 /// Returns the rules that may apply to a commit.
 pub(super) async fn rules_for(
@@ -37,9 +72,9 @@ pub(super) async fn rules_for(
     // Only the rules that existed at the start timestamp matter. So this node's replica suffices if it has caught up to
     // that timestamp, or is about to.
     let start_ts = commit.start_ts();
-    let mut state = router.state_including(key, start_ts);
+    let mut state = state_including(router, key, start_ts);
     if state.is_none() {
-        state = Box::pin(router.next_state_including(key, start_ts, deadline)).await;
+        state = Box::pin(next_state_including(router, key, start_ts, deadline)).await;
     }
     if let Some(state) = state {
         return Ok(state.constraints.rules_for(start_ts, writes));
@@ -53,6 +88,43 @@ pub(super) async fn rules_for(
             convert::printable_internal(key)
         ))),
     }
+}
+
+/// Returns the state of this node's replica of a key's shard, if it has caught up to `ts`: it must include all
+/// commands that were acknowledged before `ts` was issued. Asks no other node.
+fn state_including(router: &TxnRouter, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
+    let replica = router.local_replica(key)?;
+    let group = replica.group();
+    let state = if replica.is_current_as_of(ts) {
+        group.state()
+    } else if group.id() == ShardId::SYSTEM {
+        // The leader of the system shard runs the oracle, which issues timestamps up to its *ceiling*. Later leaders
+        // only issue larger ones. So if `ts` is within the ceiling, no later leader existed when it was issued.
+        group
+            .state_in_own_term()
+            .filter(|state| ts <= state.ceiling)?
+    } else {
+        return None;
+    };
+    // A frozen shard waits to be merged, and its neighbour may already have taken over its keys.
+    let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
+    if owns_key { Some(state) } else { None }
+}
+
+/// Like [`state_including`], but first waits for the oldest batch of writes in flight whose
+/// timestamps are at or above `ts`, if there is one. Applying that batch closes `ts`. The batch is being replicated
+/// anyway, so waiting for it needs no additional message.
+async fn next_state_including(
+    router: &TxnRouter,
+    key: &Bytes,
+    ts: Timestamp,
+    deadline: Instant,
+) -> Option<Arc<ShardState>> {
+    let batch = router.local_replica(key)?.barrier().closing(ts);
+    let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+    // After a failure, the timestamp is not closed, and the caller asks the leader.
+    batch.wait(deadline).await.ok()?;
+    state_including(router, key, ts)
 }
 
 async fn ask_leader(router: &TxnRouter, id: TxnId, key: &Bytes) -> WriteConstraints {
@@ -74,7 +146,11 @@ pub(super) async fn check(
     deadline: Instant,
 ) -> Result<TxnCommit> {
     for rule in rules {
-        let feature = router.write_check(rule)?;
+        let Some(feature) = router.host()?.write_checks.of(rule) else {
+            return Err(Error::unavailable(
+                "this node doesn't run the feature that checks these keys. Nothing was written: retry",
+            ));
+        };
         let added = feature.check(rule, &commit, deadline).await?;
 
         // An added deletion replaces the transaction's own write of that key.

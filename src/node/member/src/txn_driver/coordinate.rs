@@ -1,8 +1,14 @@
 //! Commits clients' transactions. The coordinator of a transaction runs on the node that leads the shard of
 //! the smallest written key.
 //!
+//! A commit passes each of these steps once:
+//!
 //! ```text
-//! check constraints -> check disk space -> try one local command -> otherwise, start a coordinator in the driver
+//! constraints         features check the new values, and add their reads and writes
+//! check_disk_space    refuses the commit if a shard has no space for it
+//! CommitMemory        keeps its memory reserved until its locks are released
+//! commit_locally      tries a single command at a leader on this node; if that decides the commit, it ends here
+//! start_coordinator   divides the keys by shard, and hands the commit to the driver
 //!
 //! time:  start ---------- give_up ---------- reply ---------------------- end
 //!                         roll back if       the client's                 recovery takes over
@@ -22,15 +28,18 @@ use tracing::{Instrument, Span};
 use super::constraints;
 use super::host::TxnHost;
 use super::memory::CommitMemory;
-use super::router::{TxnRouter, transfer_time};
+use super::router::{ATTEMPT_TIMEOUT, TxnRouter, transfer_time};
 use super::running_txn::{TxnJob, TxnMachine};
+use super::wire;
 use crate::node_context::NodeContext;
-use kvorum_health::disk_space::{SpaceNeed, needs_of_writes};
+use kvorum_disk_policy::writes::{SpaceNeed, needs_of_writes};
 use kvorum_protocol::convert;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_two_phase_commit::{Coordinator, TxnCommit, TxnResult};
-use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnId, TxnOutcome, limits};
+use kvorum_types::{
+    Error, KeyRange, Operation, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnOutcome, limits,
+};
 
 /// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
 /// this time, the recovery of the transaction releases them.
@@ -107,15 +116,15 @@ async fn commit_checked(
     commit: TxnCommit,
     deadlines: CommitDeadlines,
 ) -> Result<Timestamp> {
-    check_disk_space(router, &commit).await?;
-    let memory = CommitMemory::hold(router, &commit.part, deadlines.give_up).await?;
+    let host = router.host()?;
+    check_disk_space(&host, router, &commit).await?;
+    let memory = CommitMemory::hold(&host, &commit.part, deadlines.give_up).await?;
     let txn = commit.id;
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
 
     // Try a single command first. It leaves nothing to clean up, so it needs no coordinator.
-    let attempt = router
-        .commit_here(&commit, deadlines.give_up)
-        .instrument(span.clone());
+    let attempt =
+        commit_locally(&host.context, &commit, deadlines.give_up).instrument(span.clone());
 
     // `was_sent` means that the command may have taken effect, so no later error may claim that nothing was done.
     let was_sent = match attempt.await {
@@ -128,8 +137,6 @@ async fn commit_checked(
         // The command was sent, but has failed or has left the transaction undecided. The coordinator sends it again, and
         // the shard recognises the retry.
         Some(_) => true,
-        // Nothing was sent. The shortcut requires that this node leads a shard that has all the keys and no locks, and
-        // that the commit deletes no ranges, and neither waits for a lock nor overtakes a waiting command.
         None => false,
     };
 
@@ -141,7 +148,7 @@ async fn commit_checked(
     };
 
     // The coordinator runs in the driver, so it continues if this future is dropped.
-    let result = start_coordinator(router, commit, &shards, deadlines, memory, span)?;
+    let result = start_coordinator(host, commit, &shards, deadlines, memory, span);
     match tokio::time::timeout_at(deadlines.reply, result).await {
         Ok(Ok(result)) => to_reply(result),
         // The driver has dropped the coordinator, or the deadline has passed.
@@ -150,10 +157,9 @@ async fn commit_checked(
 }
 
 /// Refuses a commit for which a shard has no space, before any other shard has locked keys.
-async fn check_disk_space(router: &TxnRouter, commit: &TxnCommit) -> Result<()> {
-    router
-        .check_space(|| needs_of_writes(&commit.part.writes))
-        .await?;
+async fn check_disk_space(host: &TxnHost, router: &TxnRouter, commit: &TxnCommit) -> Result<()> {
+    let needs = || needs_of_writes(&commit.part.writes);
+    host.disk.admit(&host.context, needs).await?;
 
     let deletions = &commit.part.deletions;
     if deletions.is_empty() {
@@ -175,19 +181,54 @@ async fn check_disk_space(router: &TxnRouter, commit: &TxnCommit) -> Result<()> 
             .map(|key| (key, SpaceNeed::Temporary))
             .collect()
     };
-    router.check_space(needs).await
+    host.disk.admit(&host.context, needs).await
 }
 
-/// Hands a commit to the driver. Returns the channel that receives its result.
+/// Makes one attempt to commit with a single command. Returns `None`, and sends nothing, unless this node leads a shard
+/// that has all the keys and no locks, and the commit deletes no ranges and overtakes no waiting command.
+async fn commit_locally(
+    context: &NodeContext,
+    commit: &TxnCommit,
+    deadline: Instant,
+) -> Option<Result<Outcome>> {
+    if !commit.part.deletions.is_empty() {
+        return None;
+    }
+    let primary = commit.primary()?;
+    let replica = context.replicas().containing(primary)?;
+
+    let state = replica.group().state();
+    let range = &state.descriptor.range;
+    let is_in_shard = commit.part.named_keys().all(|key| range.contains(key))
+        && commit.part.ranges.iter().all(|read| range.covers(read));
+    if !is_in_shard || state.counts.locks > 0 || !replica.is_leader() {
+        return None;
+    }
+
+    let command = TxnCommand::Commit {
+        primary: primary.clone(),
+        part: commit.part.clone(),
+    };
+    let shard = replica.group().id();
+    let span = trace::child(|| wire::shard_span(wire::command_name(&command), Some(shard)));
+    let operation = Operation::Txn(command);
+    let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT + transfer_time(&commit.part));
+    replica
+        .execute_once(commit.id, &operation, deadline)
+        .instrument(span)
+        .await
+}
+
+/// Hands a commit to the driver. Returns the channel that receives its result. Consumes `host`, so that the wait for the
+/// result doesn't keep a stopping node alive.
 fn start_coordinator(
-    router: &TxnRouter,
+    host: Arc<TxnHost>,
     commit: TxnCommit,
     shards: &[KeyRange],
     deadlines: CommitDeadlines,
     memory: CommitMemory,
     span: Span,
-) -> Result<oneshot::Receiver<TxnResult>> {
-    let host = router.host().map_err(|_| unknown_outcome())?;
+) -> oneshot::Receiver<TxnResult> {
     let txn = commit.id;
 
     // The *cleanup* releases the locks after the commit. Deferring it lets it share log entries with other commands.
@@ -202,7 +243,7 @@ fn start_coordinator(
     };
     let resources = CoordinatorResources {
         _memory: memory,
-        _running: router.coordinators.token(),
+        _running: host.coordinators.token(),
         _large_commit: large_commit,
     };
 
@@ -220,7 +261,7 @@ fn start_coordinator(
         _resources: Box::new(resources),
     };
     host.driver.start(job, first_actions);
-    Ok(receiver)
+    receiver
 }
 
 fn failed_retry(error: &Error) -> Error {

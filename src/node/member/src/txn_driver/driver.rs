@@ -31,7 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
 use super::outbox::{MAX_ITEM_BYTES, Outbox, Urgency};
-use super::router::{ShardRoute, TxnRouter};
+use super::router::{ShardLeader, TxnRouter};
 use super::running_txn::{RunningTxn, TxnJob};
 use super::single_call;
 use super::wire::TxnList;
@@ -331,7 +331,7 @@ impl TxnDriver {
     fn enqueue(
         &mut self,
         context: &NodeContext,
-        route: ShardRoute,
+        route: ShardLeader,
         outgoing: OutgoingCommand,
         urgency: Urgency,
     ) {
@@ -504,7 +504,11 @@ fn is_large(action: &TxnAction) -> bool {
 }
 
 /// Returns the shard in whose list an action can be sent, or `None` if it needs a call of its own.
-fn list_route(router: &TxnRouter, context: &NodeContext, action: &TxnAction) -> Option<ShardRoute> {
+fn list_route(
+    router: &TxnRouter,
+    context: &NodeContext,
+    action: &TxnAction,
+) -> Option<ShardLeader> {
     let TxnAction::Send { to, .. } = action else {
         return None;
     };
@@ -515,7 +519,7 @@ fn list_route(router: &TxnRouter, context: &NodeContext, action: &TxnAction) -> 
 }
 
 /// Returns the pacing of the lists to a shard, or `None` if this node leads it.
-fn pacing_for(context: &NodeContext, route: ShardRoute) -> Option<BatchPacing> {
+fn pacing_for(context: &NodeContext, route: ShardLeader) -> Option<BatchPacing> {
     if route.leader == Some(context.record.id) {
         return None;
     }

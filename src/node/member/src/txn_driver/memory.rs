@@ -6,7 +6,6 @@
 use tokio::time::Instant;
 
 use super::host::TxnHost;
-use super::router::TxnRouter;
 use kvorum_memory::{CallMemory, OwnWork, Purpose, Reservation};
 use kvorum_types::{Result, TxnPart};
 
@@ -32,7 +31,7 @@ impl CommitMemory {
     /// # Errors
     ///
     /// `Unavailable` if there is no memory. Nothing was done.
-    pub async fn hold(router: &TxnRouter, part: &TxnPart, give_up: Instant) -> Result<Self> {
+    pub async fn hold(host: &TxnHost, part: &TxnPart, give_up: Instant) -> Result<Self> {
         let call = CallMemory::current();
         if call.account().is_some() {
             return Ok(Self {
@@ -41,7 +40,7 @@ impl CommitMemory {
             });
         }
 
-        let mut own = empty_reservation(&*router.host()?, OwnWork::Commits);
+        let mut own = empty_reservation(host, OwnWork::Commits);
         let timeout = give_up.saturating_duration_since(Instant::now()) / 2;
         own.grow_within(memory_bytes(part), timeout).await?;
         Ok(Self {

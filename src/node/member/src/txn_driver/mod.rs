@@ -62,13 +62,13 @@ mod single_call;
 mod unreplicated_locks;
 mod wire;
 
-pub use constraints::set_constraint;
+pub use constraints::{WriteCheck, set_constraint};
 pub use coordinate::{commit, commit_command};
 pub use driver::run as run_driver;
 pub use expedite::expediter;
 pub use host::TxnHost;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;
-pub use router::{TxnRouter, WriteCheck};
+pub use router::TxnRouter;
 pub use unreplicated_locks::{TxnLocks, is_deadlock};
 pub use wire::{CALL, LIST_CALL, WAITING_CALL, answer};

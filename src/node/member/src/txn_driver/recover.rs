@@ -29,6 +29,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::abandoned::{Evidence, ShardScanner};
@@ -54,13 +55,12 @@ const MAX_RECOVERIES: usize = 64;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recovers transactions in the shards that this node leads, until the node stops.
-pub async fn run(router: TxnRouter) {
+pub async fn run(router: TxnRouter, stopping: CancellationToken) {
     let Ok(host) = router.host() else { return };
     let mut node_failures = host.context.multiraft().watch_failures();
     // This task must not keep the node alive while it waits.
     drop(host);
 
-    let stopping = router.stopping.clone();
     let mut recoveries = Recoveries::new(router);
     let mut timer = AlignedTimer::new(SCAN_INTERVAL);
     loop {

@@ -1,15 +1,13 @@
-//! Routes the requests of transactions: finds the leader of a key's shard, and sends the request to that
-//! node. The router also finds the ranges of shards, commits transactions that need only one local command, and holds
-//! what all coordinators of a node share: the checks of features for constrained keys.
+//! Routes the requests of transactions: finds the shard of a key, and sends a request to its leader.
+//!
+//! If this node has a replica of the shard, that replica knows the range and the leader. Otherwise, they come from the
+//! [`ShardCache`].
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use super::host::TxnHost;
@@ -19,22 +17,14 @@ use crate::candidates::{CallTimeout, Candidates, unless_replaced};
 use crate::cluster_map;
 use crate::member::upgrade;
 use crate::node_context::NodeContext;
-use kvorum_health::disk_space::SpaceNeed;
 use kvorum_protocol::trace;
 use kvorum_replica::command_list::ListReply;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
-use kvorum_shard::ShardState;
-use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::{
-    Error, KeyRange, NodeId, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
-    TxnPart,
-};
+use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId, TxnId, TxnPart};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping node waits for its coordinators. It covers the three commands of a deferred cleanup.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
 const MIN_BYTES_PER_S: usize = 128 * 1024;
 
@@ -43,24 +33,9 @@ pub(super) fn transfer_time(part: &TxnPart) -> Duration {
     Duration::from_secs((part.size_bytes() / MIN_BYTES_PER_S) as u64)
 }
 
-/// Checks the new values in the ranges that a feature has constrained.
-pub trait WriteCheck: Send + Sync {
-    /// Returns the reads and writes that `commit` needs to satisfy the rule at the key `rule`, or rejects it. The
-    /// result must depend only on the snapshot at the start timestamp, in which the rule may not exist.
-    fn check<'a>(
-        &'a self,
-        rule: &'a Bytes,
-        commit: &'a TxnCommit,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<TxnPart>>;
-}
-
-/// The keyspace and the check of each feature that has one.
-type WriteChecks = Vec<(KeyRange, Weak<dyn WriteCheck>)>;
-
 /// Where a key is, as far as this node knows.
 #[derive(Clone, Copy)]
-pub(super) struct ShardRoute {
+pub(super) struct ShardLeader {
     pub shard: ShardId,
     pub leader: Option<NodeId>,
 }
@@ -69,36 +44,15 @@ pub(super) struct ShardRoute {
 #[derive(Clone)]
 pub struct TxnRouter {
     host: Weak<TxnHost>,
-    /// Cancelled when the node stops. Pending transactions are then left to other nodes, which recover them.
-    pub(super) stopping: CancellationToken,
-    checks: Arc<OnceLock<WriteChecks>>,
     other_shards: Arc<ShardCache>,
-    /// Each running coordinator holds a token of this tracker.
-    pub(super) coordinators: TaskTracker,
 }
 
 impl TxnRouter {
     /// Creates a router, which doesn't keep `host` alive.
-    pub fn new(host: &Arc<TxnHost>, stopping: CancellationToken) -> Self {
+    pub fn new(host: &Arc<TxnHost>) -> Self {
         Self {
             host: Arc::downgrade(host),
-            stopping,
-            checks: Arc::default(),
             other_shards: Arc::default(),
-            coordinators: TaskTracker::new(),
-        }
-    }
-
-    /// Gives the running coordinators some time to finish before the node stops. Otherwise, their locks would stay until
-    /// they expire.
-    pub async fn drain(&self) {
-        self.coordinators.close();
-        let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await;
-        if drained.is_err() {
-            tracing::info!(
-                count = self.coordinators.len(),
-                "leaving unfinished transactions to recovery"
-            );
         }
     }
 
@@ -108,107 +62,8 @@ impl TxnRouter {
     }
 
     /// Returns this node's replica of a key's shard.
-    fn local_replica(&self, key: &[u8]) -> Option<Arc<Replica>> {
+    pub(super) fn local_replica(&self, key: &[u8]) -> Option<Arc<Replica>> {
         self.host.upgrade()?.context.replicas().containing(key)
-    }
-
-    /// Registers the checks of the node's features. Only the first call has an effect.
-    pub fn set_write_checks(&self, checks: WriteChecks) {
-        self.checks.get_or_init(|| checks);
-    }
-
-    /// Returns the check of the feature whose keyspace contains `rule`, the key of a constraint's record.
-    pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
-        if let Some(checks) = self.checks.get()
-            && let Some((_, check)) = checks.iter().find(|(keyspace, _)| keyspace.contains(rule))
-            && let Some(check) = check.upgrade()
-        {
-            return Ok(check);
-        }
-        Err(Error::unavailable(
-            "this node doesn't run the feature that checks these keys. Nothing was written: retry",
-        ))
-    }
-
-    /// Returns the state of this node's replica of a key's shard, if it has caught up to `ts`: it must include all
-    /// commands that were acknowledged before `ts` was issued. Asks no other node.
-    pub(super) fn state_including(&self, key: &Bytes, ts: Timestamp) -> Option<Arc<ShardState>> {
-        let replica = self.local_replica(key)?;
-        let group = replica.group();
-        let state = if replica.is_current_as_of(ts) {
-            group.state()
-        } else if group.id() == ShardId::SYSTEM {
-            // The leader of the system shard runs the oracle, which issues timestamps up to its *ceiling*. Later leaders
-            // only issue larger ones. So if `ts` is within the ceiling, no later leader existed when it was issued.
-            group
-                .state_in_own_term()
-                .filter(|state| ts <= state.ceiling)?
-        } else {
-            return None;
-        };
-        // A frozen shard waits to be merged, and its neighbour may already have taken over its keys.
-        let owns_key = state.descriptor.range.contains(key) && state.frozen.is_none();
-        if owns_key { Some(state) } else { None }
-    }
-
-    /// Like [`state_including`](Self::state_including), but first waits for the oldest batch of writes in flight whose
-    /// timestamps are at or above `ts`, if there is one. Applying that batch closes `ts`. The batch is being replicated
-    /// anyway, so waiting for it needs no additional message.
-    pub(super) async fn next_state_including(
-        &self,
-        key: &Bytes,
-        ts: Timestamp,
-        deadline: Instant,
-    ) -> Option<Arc<ShardState>> {
-        let batch = self.local_replica(key)?.barrier().closing(ts);
-        let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-        // After a failure, the timestamp is not closed, and the caller asks the leader.
-        batch.wait(deadline).await.ok()?;
-        self.state_including(key, ts)
-    }
-
-    /// Checks that the shards have the disk space for a write; see [`DiskSpace::admit`](crate::disk_space::DiskSpace::admit).
-    pub async fn check_space<'k>(
-        &self,
-        needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
-    ) -> Result<()> {
-        let host = self.host()?;
-        host.disk.admit(&host.context, needs).await
-    }
-
-    /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that
-    /// contains all of its keys. Returns `None` otherwise.
-    pub async fn commit_here(
-        &self,
-        commit: &TxnCommit,
-        deadline: Instant,
-    ) -> Option<Result<Outcome>> {
-        if !commit.part.deletions.is_empty() {
-            return None;
-        }
-        let primary = commit.primary()?;
-        let replica = self.local_replica(primary)?;
-
-        let state = replica.group().state();
-        let range = &state.descriptor.range;
-        let is_in_shard = commit.part.named_keys().all(|key| range.contains(key))
-            && commit.part.ranges.iter().all(|read| range.covers(read));
-        if !is_in_shard || state.counts.locks > 0 || !replica.is_leader() {
-            return None;
-        }
-
-        let command = TxnCommand::Commit {
-            primary: primary.clone(),
-            part: commit.part.clone(),
-        };
-        let shard = replica.group().id();
-        let span = trace::child(|| wire::shard_span(wire::command_name(&command), Some(shard)));
-        let operation = Operation::Txn(command);
-        let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT + transfer_time(&commit.part));
-        replica
-            .execute_once(commit.id, &operation, deadline)
-            .instrument(span)
-            .await
     }
 
     /// Sends a request to the leader of the shard that contains the key `to`. If this node doesn't know the
@@ -248,9 +103,9 @@ impl TxnRouter {
     }
 
     /// Returns the shard of a key, or `None` if the catalogue would have to be read. The result may be outdated.
-    pub(super) fn known_route(&self, context: &NodeContext, key: &[u8]) -> Option<ShardRoute> {
+    pub(super) fn known_route(&self, context: &NodeContext, key: &[u8]) -> Option<ShardLeader> {
         match context.replicas().containing(key) {
-            Some(replica) => Some(ShardRoute {
+            Some(replica) => Some(ShardLeader {
                 shard: replica.group().id(),
                 leader: cluster_map::leader_of(replica.group()),
             }),

@@ -106,7 +106,7 @@ struct EtcdHost {
 impl EtcdNode for EtcdHost {
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>> {
         let member = self.core.member()?;
-        let router = TxnRouter::new(&member.transactions, self.core.stopping.clone());
+        let router = TxnRouter::new(&member.transactions);
         let ranges = ranges.iter().map(keyspace::user_range).collect();
         let locks = TxnLocks::new(router, unique, ranges);
         Ok(Box::new(HostTxnLocks(locks)))
