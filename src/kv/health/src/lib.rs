@@ -6,7 +6,6 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-pub mod disk_space;
 mod outages;
 mod problem;
 

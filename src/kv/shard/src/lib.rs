@@ -55,7 +55,6 @@ mod participant;
 mod range_validation;
 mod ranges;
 mod read;
-pub mod reclaim;
 mod single;
 mod state;
 

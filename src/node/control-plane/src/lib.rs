@@ -8,7 +8,8 @@
 //! | [`running_member`] | assembles a member, and starts its tasks |
 //! | [`replica_manager`] | starts and removes the replicas of this node |
 //! | [`placement`] | moves, splits and merges shards |
-//! | [`maintenance`] | garbage collection, compaction, expiry and disk space |
+//! | [`maintenance`] | garbage collection, compaction and expiry |
+//! | [`disk`] | measures the disk, and frees space when it is full |
 //! | [`status`] | the problems and replicas that `kvorum status` shows |
 //! | `offline` | checks and recovers the directories of stopped nodes |
 
@@ -18,6 +19,7 @@
 
 pub mod consumer_lag;
 mod discarded_writes;
+pub mod disk;
 pub mod identity;
 mod leadership_transfer;
 pub mod lifecycle;

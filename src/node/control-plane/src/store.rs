@@ -40,7 +40,7 @@ pub async fn open(config: &NodeConfig, is_member: bool, max_open_files: u32) -> 
             is_open: Weak::new(),
         });
     }
-    kvorum_member::disk_space::check_writable(&config.data_dir)?;
+    crate::disk::files::check_writable(&config.data_dir)?;
     let directory = identity::store_dir(&config.data_dir);
     if is_member && !kvorum_platform::fs::file_system().contains(&directory) {
         return Err(missing(&directory));
@@ -129,15 +129,15 @@ async fn open_engine(
     use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
     let plan = kvorum_member::memory_budget::MemoryBudget::new(config.memory_mib);
-    let disk = kvorum_member::disk_space::measure(&config.data_dir, None);
+    let disk = crate::disk::files::measure(&config.data_dir, None);
     let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| {
         disk.table_file_bytes()
     });
     let write_budget_bytes = kvorum_rocksdb::write_budget_within(plan.write_buffer_bytes);
+    let disk_limit_bytes = kvorum_disk_policy::max_write_buffer_bytes(file_bytes);
     let options = RocksOptions {
         block_cache_bytes: plan.block_cache_bytes,
-        // The buffers must fit on a disk that has just become full.
-        write_buffer_bytes: write_budget_bytes.min(4 * file_bytes as usize),
+        write_buffer_bytes: write_budget_bytes.min(disk_limit_bytes as usize),
         file_bytes,
         max_open_files,
         ..RocksOptions::default()

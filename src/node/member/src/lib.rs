@@ -33,7 +33,6 @@ pub mod oracle_client;
 
 // Transactions across shards, and the cluster map, which shows where each shard is.
 pub mod cluster_map;
-pub mod disk_monitor;
 pub mod txn_driver;
 
 pub mod reads;

@@ -23,12 +23,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Env, RaftCore};
-use super::disk_budget::{DiskShortage, EntryReservation, SpaceBackoff};
+use super::disk_budget::{EntryReservation, SpaceBackoff};
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::net::incoming_copy::IncomingCopy;
 use super::storage::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
+use kvorum_disk_policy::budget::DiskShortage;
 use kvorum_platform::ErasedBox;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_shard::ShardState;

@@ -101,7 +101,7 @@ mod types;
 
 pub use confirmation::LeaderReply;
 pub use confirmation::vote_queries::{CarriedVotes, VoteCarrier, Votes, stored_votes};
-pub use disk_budget::{DiskPressure, DiskShortage, EntryReservation};
+pub use disk_budget::EntryReservation;
 pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};

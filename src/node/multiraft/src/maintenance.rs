@@ -6,27 +6,18 @@ use tokio::time::{Duration, Instant};
 
 use crate::log::purge::last_unneeded;
 use crate::log::purge_steps::{change_files, purge};
-use crate::{DiskPressure, Group, GroupScan, MultiRaft};
+use crate::{Group, GroupScan, MultiRaft};
+use kvorum_disk_policy::DiskPressure;
+use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_types::{NodeId, Result};
 
 /// How long [`MultiRaft::shrink_log`] waits for openraft to carry out the purges.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MultiRaft {
-    /// Sets the disk space that entries and snapshots may use from now on. `None` removes the limit.
-    /// Committed entries must leave `margin_bytes` of it.
-    pub fn set_disk_budget(&self, available_bytes: Option<u64>, margin_bytes: u64) {
-        self.env.disk_budget.set(available_bytes, margin_bytes);
-    }
-
-    /// Sets the part of the disk budget that snapshots must leave while they are received.
-    pub fn set_snapshot_disk_margin(&self, margin_bytes: u64) {
-        self.env.disk_budget.set_snapshot_margin(margin_bytes);
-    }
-
-    /// Sets the part of the disk budget that deletions must leave on an [exhausted](DiskPressure::Exhausted) disk.
-    pub fn set_disk_floor(&self, floor_bytes: u64) {
-        self.env.disk_budget.set_floor(floor_bytes);
+    /// Sets the disk space that entries and snapshots may use from now on.
+    pub fn set_disk_budget(&self, limits: BudgetLimits) {
+        self.env.disk_budget.set_limits(limits);
     }
 
     /// Sets the part of the disk budget that the entries of this node's leaders must leave.

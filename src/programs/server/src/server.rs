@@ -201,7 +201,7 @@ pub(crate) async fn open(
     check_memory_mib(config.memory_mib)?;
     identity::check_version(&config.data_dir, config.supported_versions())?;
     secured::check_start(&config)?;
-    kvorum_member::disk_space::free_space_for_start(&config.data_dir);
+    kvorum_control_plane::disk::files::free_space_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir, config.supported_versions())
         .map_err(|error| store::with_advice(&config.data_dir, error))?;
     identity::make_private(&config.data_dir);

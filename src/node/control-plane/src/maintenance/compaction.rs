@@ -1,6 +1,6 @@
 //! Compacts files to free the space of expired data: in the background, for an operator, and on a full disk.
 //!
-//! A deleted row takes space until the engine *compacts* its file, which means rewriting it. [`reclaim`] decides when this is
+//! A deleted row takes space until the engine *compacts* its file, which means rewriting it. [`garbage`] decides when this is
 //! worth its cost, with a *tracker* of each shard's garbage. The engine removes only rows below the *GC watermarks*: the safe
 //! points that [`Compactor::publish`] has made durable. A shard's *safe point* is the timestamp before which it needs no old
 //! versions.
@@ -20,7 +20,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use crate::store;
-use kvorum_health::disk_space::DiskLevel;
+use kvorum_disk_policy::DiskLevel;
+use kvorum_disk_policy::garbage::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
 use kvorum_member::disk_space::DiskSpace;
 use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, MultiRaft, keys};
@@ -28,7 +29,6 @@ use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_rows::mvcc::{self, GcWatermarks};
 use kvorum_rows::shard_history;
-use kvorum_shard::reclaim::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
 use kvorum_shard::{self as shard, ShardState};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
@@ -75,7 +75,7 @@ impl Compactor {
             let Some(member) = member.upgrade() else {
                 return;
             };
-            // On a full disk, `disk_reclaim` decides what the remaining space is used for.
+            // On a full disk, `disk::reclaim` decides what the remaining space is used for.
             if member.disk.own().level != DiskLevel::Full
                 && let Err(error) = self
                     .round(&member, &mut trackers, &mut reclaimable_by_family)
@@ -166,8 +166,7 @@ impl Compactor {
         Ok(!has_tombstones)
     }
 
-    /// Compacts the ranges of a family that no replica needs, if they are large enough. The families with old versions and
-    /// changes wait until half of their rows are unneeded, unless `is_eager` is set.
+    /// Compacts the ranges of a family that no replica needs, if they are [large enough](garbage::min_unneeded_bytes).
     async fn compact_unneeded(
         &self,
         member: &Member,
@@ -182,11 +181,7 @@ impl Compactor {
 
         let ranges = unneeded_ranges(member.multiraft(), family);
         let before_bytes = self.size_bytes(family, ranges.clone()).await?;
-        let min_bytes = if shard_history::FAMILIES.contains(&family) && !is_eager {
-            family_bytes / 2
-        } else {
-            0
-        };
+        let min_bytes = garbage::min_unneeded_bytes(family, family_bytes, is_eager);
 
         // `is_due` also updates `reclaimable`: it counts the rounds until a compaction that has freed little is tried again.
         let is_due = reclaimable.is_due(before_bytes, min_bytes);
@@ -303,9 +298,8 @@ impl Compactor {
             .on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys)))
             .await?;
 
-        // Only one part at a time needs space. Allow for several, because its compaction also rewrites overlapping files.
-        let kept_bytes = size_bytes.saturating_sub(deleted_bytes);
-        if !has_space(disk, kept_bytes.min(4 * shard::PART_BYTES)) {
+        let kept_bytes = garbage::rewritten_bytes(size_bytes, deleted_bytes);
+        if !disk.own().fits_compaction(kept_bytes) {
             return Ok(false);
         }
 
@@ -340,11 +334,10 @@ impl Compactor {
             // Measure again: the previous compaction may have rewritten the same files.
             let range_bytes = self.size_bytes(family, vec![range.clone()]).await?;
             let mean_bytes = total_bytes / ranges.len() as u64;
-            let is_tiny = range_bytes <= mean_bytes / 32;
-            if is_tiny {
+            if garbage::is_tiny(range_bytes, mean_bytes) {
                 continue;
             }
-            if !has_space(disk, kept_bytes) {
+            if !disk.own().fits_compaction(kept_bytes) {
                 return Ok(false);
             }
             self.compact(family, range.clone()).await?;
@@ -395,7 +388,7 @@ async fn shrink_expired_log(multiraft: &Arc<MultiRaft>) -> Result<()> {
     };
     let (recent, expired): (Vec<_>, Vec<_>) = multiraft.groups().into_iter().partition(is_recent);
     let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
-    if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
+    if garbage::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
         multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
     }
     Ok(())
@@ -476,17 +469,7 @@ fn shard_states(multiraft: &MultiRaft) -> Vec<Arc<ShardState>> {
 }
 
 fn unneeded_ranges(multiraft: &MultiRaft, family: Family) -> Vec<KeyRange> {
-    reclaim::unneeded_ranges(family, shard_states(multiraft).iter().map(|state| &**state))
-}
-
-/// Whether a compaction that keeps `kept_bytes` fits on the disk.
-/// The engine compacts a few files at a time, so it never needs space for all of a large range.
-fn has_space(disk: &DiskSpace, kept_bytes: u64) -> bool {
-    let Some(usage) = disk.own().usage else {
-        return true;
-    };
-    let needed_bytes = kept_bytes.min(16 * usage.table_file_bytes());
-    needed_bytes <= usage.available_bytes()
+    garbage::unneeded_ranges(family, shard_states(multiraft).iter().map(|state| &**state))
 }
 
 /// Deletes the large values of versions that no shard needs any more.

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! These times are counted back from the last write. When the writes stop, both timestamps catch up with the last write in a
-//! few large steps ([`reclaim::idle_safe_point`]), and the shard then hibernates undisturbed.
+//! few large steps ([`garbage::idle_safe_point`]), and the shard then hibernates undisturbed.
 //!
 //! Neither timestamp passes a [protected timestamp](kvorum_changelog::protection). A shard is *due* if its timestamps
 //! can advance far enough to be worth a write to its log.
@@ -27,12 +27,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
 use super::protected_history::{self, ProtectionsView};
+use kvorum_disk_policy::garbage;
 use kvorum_member::config::ChangelogRetention;
 use kvorum_member::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
-use kvorum_shard::{self as shard, ShardState, reclaim};
+use kvorum_shard::{self as shard, ShardState};
 use kvorum_types::{Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
@@ -229,7 +230,7 @@ fn limits_when_idle(
     // `protected + retention_ms` therefore keeps the safe point from passing `protected`.
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
-    let safe_point = reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)?;
+    let safe_point = garbage::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)?;
     Some(HistoryLimits {
         safe_point,
         truncated: safe_point,

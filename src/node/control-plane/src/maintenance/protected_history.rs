@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::gc::estimated_now;
 use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
-use kvorum_health::disk_space::DiskUsage;
+use kvorum_disk_policy::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::config::ChangelogRetention;
 use kvorum_member::disk_space::DiskSpace;

@@ -43,8 +43,6 @@ const OLD_DATA: &str = "damaged";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node that can't start asks to be marked as lost. The other nodes may first have to elect leaders.
 const ATTEMPTS_AT_START: usize = 10;
-/// The old data is kept during a rebuild only if the space for writes is at least this multiple of its size.
-const FREE_SPACE_FACTOR: u64 = 3;
 
 /// The contents of `rebuild.json`.
 #[derive(Serialize, Deserialize)]
@@ -157,15 +155,14 @@ fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
         directory_bytes(&identity::store_dir(old))? + directory_bytes(&identity::log_dir(old))?;
     files.sync_dir(old)?;
 
-    if let Some(disk) = kvorum_member::disk_space::measure(data_dir, config.min_free_disk_bytes) {
-        let writable_bytes = disk.spare_bytes().saturating_sub(disk.limit_bytes());
-        if writable_bytes < FREE_SPACE_FACTOR * size_bytes {
-            tracing::warn!(
-                size_bytes,
-                "deleting the damaged data now, because the rebuild needs its space"
-            );
-            files.remove_dir_all(old)?;
-        }
+    if let Some(disk) = crate::disk::files::measure(data_dir, config.min_free_disk_bytes)
+        && !disk.can_keep_damaged_data(size_bytes)
+    {
+        tracing::warn!(
+            size_bytes,
+            "deleting the damaged data now, because the rebuild needs its space"
+        );
+        files.remove_dir_all(old)?;
     }
     files.sync_dir(data_dir)
 }

@@ -11,9 +11,8 @@ use super::directory::{OfflineDirectory, OfflineStore};
 use super::survivors::SurvivingData;
 use crate::identity::Membership;
 use crate::{discarded_writes, replica_problems};
-use kvorum_health::disk_space::DiskLevel;
+use kvorum_disk_policy::DiskLevel;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::disk_space;
 use kvorum_multiraft::{OfflineReplica, SegmentLog};
 use kvorum_rows::engine::{Engine, Family};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result, ShardId};
@@ -85,10 +84,10 @@ pub fn check_directory(dir: &Path) -> Result<DirectoryReport> {
     drop(directory);
     report.complete_fixes(dir);
 
-    if let Some(usage) = disk_space::measure(dir, None) {
+    if let Some(usage) = crate::disk::files::measure(dir, None) {
         report.summary.disk_free_bytes = Some(usage.spare_bytes());
         report.summary.disk_total_bytes = Some(usage.total_bytes);
-        let problem = disk_space::problem(usage, usage.level(DiskLevel::Normal));
+        let problem = usage.problem(usage.level(DiskLevel::Normal));
         report.problems.extend(problem);
     }
     Ok(report)

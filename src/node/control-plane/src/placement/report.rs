@@ -92,9 +92,7 @@ impl Placement {
             return self.config.max_disk_bytes;
         };
 
-        // Writes are refused when the spare space falls below `limit_bytes`, so they can use only the space above it.
-        let usable_bytes = usage.spare_bytes().saturating_sub(usage.limit_bytes());
-        let by_disk = usable_bytes.saturating_add(store_bytes).max(1);
+        let by_disk = usage.writable_bytes().saturating_add(store_bytes).max(1);
         Some(by_disk.min(self.config.max_disk_bytes.unwrap_or(u64::MAX)))
     }
 

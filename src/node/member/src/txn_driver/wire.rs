@@ -24,7 +24,7 @@ use tracing::{Instrument, Span};
 
 use super::host::TxnHost;
 use super::memory::reserve_for_participant;
-use kvorum_health::disk_space::SpaceNeed;
+use kvorum_disk_policy::writes::SpaceNeed;
 use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_replica::barrier::BarrierWait;
 use kvorum_replica::command_list::ListReply;

@@ -13,11 +13,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::Group;
 use crate::core::Env;
 use crate::leader_transfer::TRANSFER_LAG_ENTRIES;
 use crate::membership::has_majority;
 use crate::registry::GroupRegistry;
-use crate::{DiskPressure, Group};
+use kvorum_disk_policy::DiskPressure;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{NodeId, ShardId};
 

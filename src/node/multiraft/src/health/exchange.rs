@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::assess;
 use super::heartbeat::NodeHeartbeat;
-use crate::DiskPressure;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
+use kvorum_disk_policy::DiskPressure;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::{NodeId, Result, ShardId, codec};

@@ -26,7 +26,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 
 use super::damage::{DamageKind, NodeDamage};
-use crate::{AppliedRecord, DiskPressure, Group, LogId, RemovalVote, TypeConfig, Vote};
+use crate::{AppliedRecord, Group, LogId, RemovalVote, TypeConfig, Vote};
+use kvorum_disk_policy::DiskPressure;
 use kvorum_raft_log::LogChange;
 use kvorum_types::{Error, Result};
 

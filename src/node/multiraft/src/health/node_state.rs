@@ -11,8 +11,8 @@
 use std::sync::Arc;
 
 use super::{DamageKind, NodeDamage, RecentHeartbeats, RollbackDetector};
-use crate::DiskPressure;
 use crate::core::Env;
+use kvorum_disk_policy::DiskPressure;
 use kvorum_rows::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{Error, NodeId, Result};
 

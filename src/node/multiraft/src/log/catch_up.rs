@@ -28,8 +28,6 @@ use kvorum_raft_log::INDEX_BYTES_PER_ENTRY;
 use kvorum_rows::mvcc;
 use kvorum_types::{NodeId, ShardId};
 
-/// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.
-const DISK_DIVISOR: u64 = 8;
 /// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
 const LAG_FACTOR: u32 = 3;
 
@@ -71,12 +69,10 @@ impl CatchUpLogs {
     }
 
     fn budget(&self, env: &Env) -> BacklogBudget {
-        let left_bytes = env.disk_budget.left_bytes().unwrap_or(u64::MAX);
-        // The space that would be free without the backlogs. Otherwise, keeping them would shrink their own budget.
-        let free_bytes = left_bytes.saturating_add(self.kept_bytes);
+        let disk_limit_bytes = env.disk_budget.max_catch_up_bytes(self.kept_bytes);
         BacklogBudget {
             entries: env.timing.log_index_bytes / INDEX_BYTES_PER_ENTRY,
-            size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
+            size_bytes: env.timing.log_backlog_bytes.min(disk_limit_bytes),
         }
     }
 

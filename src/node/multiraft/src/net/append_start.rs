@@ -18,10 +18,10 @@ use openraft::errors::RPCError;
 use openraft::raft::AppendError;
 
 use super::append_stream::{AppendRequest, AppendResult, decode_result, encode, unreachable};
-use crate::disk_budget::SMALL_APPEND_BYTES;
 use crate::log::reader::Log;
 use crate::transport::PeerConnection;
 use crate::{LogId, TypeConfig, Vote};
+use kvorum_disk_policy::budget::SMALL_APPEND_BYTES;
 use kvorum_types::ShardId;
 
 /// A smaller request is not worth further round trips.

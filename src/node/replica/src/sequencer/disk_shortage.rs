@@ -4,8 +4,7 @@ use tokio::time::{Duration, Instant};
 
 use super::RETRY_PAUSE;
 use super::queue::{BoxedCommand, CommandCaller};
-use kvorum_health::disk_space::DELETION_BATCH_BYTES;
-use kvorum_multiraft::DiskShortage;
+use kvorum_disk_policy::budget::DiskShortage;
 use kvorum_types::{Error, ShardId};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,8 +34,7 @@ impl ShortageWarnings {
 
 /// Fails all commands of a batch that has not been proposed. `callers` has one item for each command.
 ///
-/// Clients retry, unless their own request may be the cause: a node can make room for one batch of deletions, but perhaps
-/// never for a larger entry.
+/// Clients retry, unless their own request may be the cause of an [oversized](DiskShortage::is_oversized) entry.
 pub fn refuse(
     shard: ShardId,
     shortage: DiskShortage,
@@ -50,9 +48,8 @@ pub fn refuse(
          {room_kib} KiB. This attempt wrote nothing"
     );
 
-    let is_oversized = shortage.needed_bytes > DELETION_BATCH_BYTES;
     for (command, caller) in commands.iter().zip(callers) {
-        let error = if is_oversized && !command.budget.is_small() {
+        let error = if shortage.is_oversized() && !command.budget.is_small() {
             Error::disk_full(format!(
                 "{description}: write or delete fewer keys at a time, or free or add disk space"
             ))

@@ -40,6 +40,7 @@ use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
 use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
 use crate::storage::staged_ranges::{self, StagedRanges};
+use kvorum_disk_policy::snapshots;
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
 
@@ -110,9 +111,8 @@ impl SnapshotCall {
         allowed.map_err(|error| self.refuse(error))
     }
 
-    /// Whether a snapshot of this size frees space. The sizes are estimates, so it must be clearly smaller than the replica.
     fn shrinks_replica(&self, snapshot_bytes: u64) -> bool {
-        self.group.has_data() && snapshot_bytes < self.replica_bytes() / 10 * 9
+        self.group.has_data() && snapshots::shrinks_replica(snapshot_bytes, self.replica_bytes())
     }
 
     /// Returns the rows that this node has at a position. They end at the next bound of a staged or kept range, so that

@@ -21,6 +21,7 @@ use crate::net::snapshot_protocol::CHUNKS_WAITING;
 use crate::storage::snapshot_delta::{ReusedBlocks, ReusedRows};
 use crate::storage::snapshot_ranges::{SnapshotRange, SnapshotSpans};
 use crate::storage::staged_ranges::{self, RangeReceiver};
+use kvorum_disk_policy::snapshots;
 use kvorum_platform::{reached, thread};
 use kvorum_protocol::internal::v1;
 use kvorum_types::{Error, ErrorKind, Result, codec};
@@ -177,11 +178,9 @@ impl SnapshotCall {
             .lock()
             .record_failure(Instant::now());
 
-        // The replica is *crowded* if the snapshot doesn't fit next to it, but would fit if the replica's outdated rows were
-        // deleted. Setting `crowded_at` asks the placement driver to remove the replica. In any other case, removing it
-        // would not help, so the snapshot is only refused.
+        // Setting `crowded_at` asks the placement driver to remove the replica.
         let is_crowded =
-            missing_bytes > 0 && self.group.has_data() && missing_bytes <= self.replica_bytes();
+            self.group.has_data() && snapshots::is_crowded(missing_bytes, || self.replica_bytes());
         if !is_crowded {
             *self.group.crowded_at.lock() = None;
             return Err(self.refuse(error));

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use super::snapshots::SentBytes;
 use super::*;
 use crate::tests::rows;
+use kvorum_disk_policy::DiskPressure;
+use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_rows::engine::{Durability, Family, KeyValue, WriteBatch};
 use kvorum_rows::mvcc::{self, GcWatermarks};
 
@@ -110,7 +112,7 @@ impl Cluster {
         self.start_node(ABSENT).await;
         if !has_space {
             self.multiraft(ABSENT)
-                .set_disk_budget(Some(shard_bytes / 2), 0);
+                .set_disk_budget(BudgetLimits::without_margins(Some(shard_bytes / 2)));
         }
         self.converge().await;
         assert!(
@@ -182,10 +184,10 @@ async fn the_log_is_given_up_if_it_exceeds_the_shard_the_memory_or_its_share_of_
     ] {
         let mut cluster = Cluster::with_keys(timing, 10).await;
         cluster.stop_follower().await;
-        cluster
-            .nodes
-            .values()
-            .for_each(|node| node.multiraft.set_disk_budget(free_bytes, 0));
+        cluster.nodes.values().for_each(|node| {
+            node.multiraft
+                .set_disk_budget(BudgetLimits::without_margins(free_bytes))
+        });
         cluster
             .execute_all(puts(std::iter::repeat_n(0, 100), INLINE_BYTES))
             .await;
@@ -362,8 +364,8 @@ async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_ent
     let position = leader.applied_index();
 
     let receiver = cluster.multiraft(follower);
-    receiver.set_disk_pressure(crate::DiskPressure::Exhausted);
-    receiver.set_disk_budget(Some(0), 0);
+    receiver.set_disk_pressure(DiskPressure::Exhausted);
+    receiver.set_disk_budget(BudgetLimits::without_margins(Some(0)));
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.execute_all(puts(1..3, 10)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -375,8 +377,8 @@ async fn a_follower_that_has_no_space_for_an_entry_gets_a_snapshot_once_this_ent
         leader.position_in_log(follower).is_none()
     })
     .await;
-    receiver.set_disk_pressure(crate::DiskPressure::Normal);
-    receiver.set_disk_budget(None, 0);
+    receiver.set_disk_pressure(DiskPressure::Normal);
+    receiver.set_disk_budget(BudgetLimits::default());
     cluster.converge().await;
     assert!(sent.0.load(Ordering::Relaxed) > 0);
     cluster.stop().await;

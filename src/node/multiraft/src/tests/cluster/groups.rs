@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{DiskSegments, ProposeError, Role};
+use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::ErrorKind;
 
@@ -185,10 +186,11 @@ async fn large_entries_are_not_replicated_until_there_is_disk_space() {
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let set_budget = |available_bytes| {
-        cluster
-            .nodes
-            .keys()
-            .for_each(|id| cluster.multiraft(*id).set_disk_budget(available_bytes, 0))
+        cluster.nodes.keys().for_each(|id| {
+            cluster
+                .multiraft(*id)
+                .set_disk_budget(BudgetLimits::without_margins(available_bytes))
+        })
     };
     set_budget(Some(0));
     propose_all(&group, token, 1..3).await;

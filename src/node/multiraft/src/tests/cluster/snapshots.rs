@@ -9,6 +9,7 @@ use super::*;
 use crate::net::incoming_copy::check_staged;
 use crate::tests::rows;
 use crate::{CopyPhase, CopyProgress};
+use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_types::bugs::{self, Bug};
 
 /// Records `kvorum_snapshot_sent_bytes_total`.
@@ -208,10 +209,10 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
     .await;
     let receiver = cluster.multiraft(node(2));
     let replica = cluster.group(node(2));
-    receiver.set_disk_budget(Some(size_bytes * 3 / 4), 0);
+    receiver.set_disk_budget(BudgetLimits::without_margins(Some(size_bytes * 3 / 4)));
     receiver.faults().heal();
     eventually("the refusal", async || replica.is_crowded()).await;
-    receiver.set_disk_budget(None, 0);
+    receiver.set_disk_budget(BudgetLimits::default());
     cluster.finish_copy().await;
     assert!(!replica.is_crowded());
 }
@@ -248,13 +249,13 @@ async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
     let (cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
     let sender = cluster.multiraft(node(1));
     let receiver = cluster.multiraft(node(2));
-    receiver.set_disk_budget(Some(0), 0);
+    receiver.set_disk_budget(BudgetLimits::without_margins(Some(0)));
     receiver.faults().heal();
     eventually("the ranges to be discarded", async || {
         receiver.env.engine.staged().expect("lists").is_empty()
     })
     .await;
-    receiver.set_disk_budget(Some(size_bytes / 2), 0);
+    receiver.set_disk_budget(BudgetLimits::without_margins(Some(size_bytes / 2)));
     let failures = || sender.env.snapshot_sender.failures(SHARD, node(2));
     let before = failures();
     eventually("another attempt", async || failures() >= before + 2).await;
@@ -263,6 +264,6 @@ async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
         0,
         "the attempt has used space"
     );
-    receiver.set_disk_budget(None, 0);
+    receiver.set_disk_budget(BudgetLimits::default());
     cluster.finish_copy().await;
 }

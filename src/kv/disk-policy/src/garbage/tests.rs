@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::{self as shard, Evaluator, ShardCommand};
+use crate::MIB;
 use kvorum_rows::engine::{Durability, Engine, MemoryEngine, WriteBatch};
+use kvorum_shard::{self as shard, Evaluator, ShardCommand};
 use kvorum_types::{Epoch, Expiry, Operation, RequestId, ShardDescriptor, ShardId, codec};
 
-const MIB: u64 = 1 << 20;
 /// A round takes one millisecond.
 const RETENTION_MS: u64 = 120;
 

@@ -2,20 +2,17 @@
 //!
 //! A follower stores entries in order, and can free the space of a deletion only after a later entry has discarded its old
 //! versions. If the deletions in between don't fit, it *stalls* forever, and keeps its leader from purging the log. It then
-//! needs a snapshot. If that fits only in place of its replica, the replica is removed first. The new one may fit only
-//! without the old versions of the deletions.
+//! needs a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
+use kvorum_disk_policy::reclaim::{ReplicaCounts, STALL_TIME};
 use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_types::{NodeId, ShardId};
-
-/// A follower that is freeing space advances once in each of its rounds. A round waits for up to 15 s.
-const STALL_TIME: Duration = Duration::from_secs(20);
 
 /// The last entry that a follower has.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,8 +26,7 @@ struct FollowerPosition {
 pub(super) struct LaggingReplicas {
     /// When each position of a lagging follower with a full disk was first observed.
     observed_at: BTreeMap<FollowerPosition, Instant>,
-    /// The highest number of replicas that each shard has had.
-    replica_counts: BTreeMap<ShardId, usize>,
+    replica_counts: ReplicaCounts,
 }
 
 impl LaggingReplicas {
@@ -41,7 +37,8 @@ impl LaggingReplicas {
         for group in groups {
             let shard = group.id();
             let members = group.members();
-            self.record_voters(shard, members.voters.len(), members.is_joint);
+            self.replica_counts
+                .record_voters(shard, members.voters.len(), members.is_joint);
 
             for &(node, _) in &full_disks {
                 let Some(index) = group.position_in_log(node) else {
@@ -59,41 +56,13 @@ impl LaggingReplicas {
         }
     }
 
-    /// During a move, the old and the new replica both vote. The end of a move is not a loss.
-    fn record_voters(&mut self, shard: ShardId, voters: usize, is_joint: bool) {
-        if !is_joint {
-            let count = self.replica_counts.entry(shard).or_default();
-            *count = voters.max(*count);
-        }
-    }
-
     pub fn forget_counts(&mut self) {
-        self.replica_counts.clear();
+        self.replica_counts = ReplicaCounts::default();
     }
 
     /// Whether a shard has fewer replicas than at an earlier check.
     pub fn has_lost_replica(&self, group: &Group) -> bool {
-        self.had_more_than(group.id(), group.members().voters.len())
-    }
-
-    fn had_more_than(&self, shard: ShardId, voters: usize) -> bool {
-        let earlier = self.replica_counts.get(&shard);
-        earlier.is_some_and(|earlier| voters < *earlier)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_removal_is_a_loss_but_a_move_is_not() {
-        let shard = ShardId(1);
-        let mut lagging = LaggingReplicas::default();
-        lagging.record_voters(shard, 3, false);
-        lagging.record_voters(shard, 4, true);
-        assert!(!lagging.had_more_than(shard, 3));
-        lagging.record_voters(shard, 2, false);
-        assert!(lagging.had_more_than(shard, 2));
+        self.replica_counts
+            .had_more_than(group.id(), group.members().voters.len())
     }
 }

@@ -1,48 +1,23 @@
-//! Measures this node's disk, and keeps its reserve file at the right size. A node with a full disk tells all other nodes,
-//! so that a write is [refused](DiskSpace::admit) before any shard has stored a part of it.
-//!
-//! The *reserve* is a file that only occupies space, so that the node can release it when the disk is full. *Spare* space
-//! is what the node can use, including the reserve. The rules are in `kvorum_health::disk_space`:
-//!
-//! ```text
-//! full        the spare space has fallen below `DiskUsage::limit_bytes`, and has not recovered yet
-//! exhausted   it is below half of that limit, so the node leaves writes to the other replicas where possible
-//! ```
-//!
-//! A *report* is the call with which a node tells another one whether its disk is full.
+//! Measures this node's disk, and keeps its reserve file at the right size. A node with a full disk tells all other nodes.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use tokio::time::{Duration, Instant};
 
-use crate::config::NodeConfig;
-use crate::disk_space::{self, DiskSpace, FullDisk};
-use crate::node_context::NodeContext;
-use kvorum_health::disk_space::{DiskLevel, DiskUsage};
-use kvorum_multiraft::{DiskPressure, MultiRaft};
+use super::files;
+use kvorum_disk_policy::budget::BudgetLimits;
+use kvorum_disk_policy::writes::{FullDisk, is_report_due};
+use kvorum_disk_policy::{DiskUsage, NEAR_INTERVAL};
+use kvorum_member::config::NodeConfig;
+use kvorum_member::disk_space::{CALL, DiskSpace};
+use kvorum_member::node_context::NodeContext;
+use kvorum_multiraft::MultiRaft;
 use kvorum_platform::{AlignedTimer, task};
-use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rows::engine::EngineActivity;
-use kvorum_types::{NodeId, Result};
 
-/// Reports whether the disk of a node is full. The request has the id of the sending node, and `None` if its disk is
-/// not full.
-pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallKind::DiskState);
-
-kvorum_replica::peer_calls!(CALL);
-
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The interval while the disk is within [`NEAR_BYTES`] of being full.
-const NEAR_INTERVAL: Duration = Duration::from_millis(25);
-const NEAR_BYTES: u64 = 1 << 30;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESERVE_RETRY: Duration = Duration::from_secs(30);
-
-/// Handles [`CALL`].
-pub async fn answer(space: Arc<DiskSpace>, (node, disk): (NodeId, Option<FullDisk>)) -> Result<()> {
-    space.record(node, disk);
-    Ok(())
-}
 
 pub struct DiskMonitor {
     context: Weak<NodeContext>,
@@ -97,16 +72,7 @@ impl DiskMonitor {
                 return;
             };
             self.check(&context).await;
-
-            let usage = self.space.own().usage;
-            let is_nearly_full = usage.is_some_and(|usage| {
-                usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes()
-            });
-            timer.set_period(if is_nearly_full {
-                NEAR_INTERVAL
-            } else {
-                INTERVAL
-            });
+            timer.set_period(self.space.own().measurement_interval());
         }
     }
 
@@ -123,30 +89,22 @@ impl DiskMonitor {
 
         let old_level = self.space.own().level;
         self.space.own.send_modify(|own| own.update(usage));
-        let level = self.space.own().level;
+        let own = self.space.own();
 
         // Tell this node's Raft groups and the other nodes.
-        let pressure = if level != DiskLevel::Full {
-            DiskPressure::Normal
-        } else if usage.is_some_and(|usage| usage.is_exhausted()) {
-            DiskPressure::Exhausted
-        } else {
-            DiskPressure::Full
-        };
-        context.multiraft().set_disk_pressure(pressure);
-        let kept_bytes = self.space.own().kept_bytes();
-        context.multiraft().set_kept_disk_space(kept_bytes);
+        context.multiraft().set_disk_pressure(own.pressure());
+        context.multiraft().set_kept_disk_space(own.kept_bytes());
         self.report(context);
 
         let Some(usage) = usage else { return };
-        if level != old_level {
-            match disk_space::problem(usage, level) {
+        if own.level != old_level {
+            match usage.problem(own.level) {
                 Some(problem) => tracing::warn!("{}: {}", problem.message, problem.fix),
                 None => tracing::info!("the disk has enough free space again"),
             }
         }
 
-        let wanted_bytes = usage.wanted_reserve_bytes(level, data_bytes);
+        let wanted_bytes = usage.wanted_reserve_bytes(own.level, data_bytes);
         if wanted_bytes != usage.reserve_bytes {
             self.resize_reserve(wanted_bytes).await;
         }
@@ -162,8 +120,7 @@ impl DiskMonitor {
         }
 
         let data_dir = self.data_dir.clone();
-        let resized =
-            task::spawn_blocking(move || disk_space::resize_reserve(&data_dir, size_bytes));
+        let resized = task::spawn_blocking(move || files::resize_reserve(&data_dir, size_bytes));
         if let Ok(Err(error)) = resized.await {
             let retry_at = Instant::now() + RESERVE_RETRY;
             self.failed_resize = Some(FailedResize {
@@ -174,28 +131,13 @@ impl DiskMonitor {
         }
     }
 
-    /// Whether the other nodes must be told about `disk`, which is `None` if the disk is not full.
-    fn is_report_due(&self, disk: Option<FullDisk>) -> bool {
-        match (self.reported, disk) {
-            // The disk still has space.
-            (None, None) => false,
-            // The disk has just become full, or has space again.
-            (None, Some(_)) | (Some(_), None) => true,
-            // The disk is still full. The other nodes ignore a report once it is old, so it must be repeated.
-            (Some(old), Some(new)) => {
-                let has_changed = new.pauses_deletions != old.pauses_deletions;
-                has_changed || self.reported_at.elapsed() >= INTERVAL / 2
-            }
-        }
-    }
-
     /// Records on this node whether its disk is full, and tells the other nodes if a report is due.
     fn report(&mut self, context: &NodeContext) {
         let own = context.record.id;
         let disk = self.space.own().if_full();
         self.space.record(own, disk);
 
-        if !self.is_report_due(disk) {
+        if !is_report_due(self.reported, self.reported_at.elapsed(), disk) {
             return;
         }
 
@@ -204,7 +146,10 @@ impl DiskMonitor {
         for peer in context.multiraft().peers().all() {
             let multiraft = context.multiraft().clone();
             task::spawn(async move {
-                if let Err(error) = CALL.send(&multiraft, peer.id, &(own, disk), INTERVAL).await {
+                if let Err(error) = CALL
+                    .send(&multiraft, peer.id, &(own, disk), REPORT_TIMEOUT)
+                    .await
+                {
                     tracing::debug!(node = %peer.id, %error, "can't report the state of the disk");
                 }
             });
@@ -218,24 +163,13 @@ fn measure(multiraft: &MultiRaft, data_dir: &Path, min_free_bytes: Option<u64>) 
     // applied in between then counts twice instead of not at all.
     let unapplied_bytes = multiraft.unapplied_bytes();
     let log_bytes = multiraft.log_bytes();
-    let usage = disk_space::measure(data_dir, min_free_bytes).map(|usage| DiskUsage {
+    let usage = files::measure(data_dir, min_free_bytes).map(|usage| DiskUsage {
         unapplied_bytes,
         log_bytes,
         missing_bytes: multiraft.missing_disk_bytes(),
         ..usage
     });
-
-    // Give the Raft groups their limits. The *budget* (`usable_bytes`) is the space that entries and snapshots
-    // may use. The *margin* is the part of the budget that a follower must leave free when it catches up.
-    // The *floor* is the part that deletions must leave free on an exhausted disk. Margin and floor exist for
-    // compactions, which need space for their new files before they can delete the old ones. The margin shrinks with the
-    // budget, because a log can't skip an entry. A snapshot can wait, so it leaves the space for a whole compaction.
-    let usable_bytes = usage.map(DiskUsage::usable_bytes);
-    let margin_bytes = usage.map_or(0, DiskUsage::margin_bytes);
-    let floor_bytes = usage.map_or(0, DiskUsage::floor_bytes);
-    multiraft.set_disk_floor(floor_bytes);
-    multiraft.set_snapshot_disk_margin(usage.map_or(0, DiskUsage::compaction_bytes));
-    multiraft.set_disk_budget(usable_bytes, margin_bytes);
+    multiraft.set_disk_budget(usage.map(BudgetLimits::of).unwrap_or_default());
 
     if let Some(activity) = multiraft.store_activity() {
         publish_metrics(&activity);

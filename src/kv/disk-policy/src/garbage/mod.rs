@@ -18,9 +18,9 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GarbageTotals, ShardState};
 use kvorum_rows::engine::Family;
 use kvorum_rows::{expiry_queue, mvcc, shard_history};
+use kvorum_shard::{GarbageTotals, PART_BYTES, ShardState};
 use kvorum_types::{KeyRange, Timestamp};
 
 /// Less garbage is never worth a compaction.
@@ -94,6 +94,27 @@ pub fn unneeded_ranges<'s>(
 /// write has not expired. Such entries can save a restarting follower a snapshot.
 pub fn is_log_worth_shrinking(file_bytes: u64, recent_bytes: u64) -> bool {
     file_bytes >= 8 * MIN_GARBAGE_BYTES && recent_bytes < MIN_GARBAGE_BYTES
+}
+
+/// Returns the size from which the [`unneeded_ranges`] of a family are compacted. The families with old versions and changes
+/// wait until half of their rows are unneeded, unless `is_eager` is set.
+pub fn min_unneeded_bytes(family: Family, family_bytes: u64, is_eager: bool) -> u64 {
+    if shard_history::FAMILIES.contains(&family) && !is_eager {
+        family_bytes / 2
+    } else {
+        0
+    }
+}
+
+/// Whether to skip one of the [`unneeded_ranges`], because it is tiny compared with their mean size.
+pub fn is_tiny(range_bytes: u64, mean_bytes: u64) -> bool {
+    range_bytes <= mean_bytes / 32
+}
+
+/// Estimates the new files during the compaction of keys, of which `deleted_bytes` are known to be garbage.
+pub fn rewritten_bytes(size_bytes: u64, deleted_bytes: u64) -> u64 {
+    // Only one part at a time needs space. Allow for several, because its compaction also rewrites overlapping files.
+    size_bytes.saturating_sub(deleted_bytes).min(4 * PART_BYTES)
 }
 
 /// Delays the repetition of compactions that leave garbage behind, for example while a snapshot is being sent.

@@ -1,35 +1,20 @@
-//! The rules for a disk that fills up. *Spare* space is the free space plus the node's reserve file, less the space
-//! that the unapplied entries of its log will need in the store.
-//!
-//! ```text
-//! spare space    on a disk of 100 GiB
-//! below 10 GiB   low: a warning
-//! below 2 GiB    full: writes that need space are refused, unless the other replicas are a majority
-//! below 1 GiB    the node stores new data only for shards that need it; the rest is for deletions and compactions
-//! from 2.25 GiB  a full disk accepts writes again
-//! ```
-//!
-//! The *reserve file* holds no data. It occupies space that the node can free when the disk is full. The measures of
-//! space differ in what they subtract:
-//!
-//! ```text
-//! free           what the file system reports
-//! available      free - unapplied entries
-//! spare          free - unapplied entries + reserve file     determines the level of the disk
-//! usable         available - room for a flush of the store   limits log entries and snapshots
-//! ```
+//! One measurement of a disk, and the thresholds that follow from it.
 
-use bytes::Bytes;
+use crate::{FIX, MIB};
+use kvorum_health::{Problem, ProblemKind};
 
-use kvorum_types::codec::keyspace;
-use kvorum_types::{BatchStep, Operation, TxnWrite};
-
-const MIB: u64 = 1 << 20;
 /// The part of the reserve that a running node keeps for its next start.
-pub const START_RESERVE_BYTES: u64 = 8 * MIB;
+pub(crate) const START_RESERVE_BYTES: u64 = 8 * MIB;
 /// The space for one batch of deletions, which copies its small values to the log and to the history. A leader has this
 /// much [above the space that it keeps](DiskUsage::kept_bytes) unless its deletions are paused.
-pub const DELETION_BATCH_BYTES: u64 = 4 * MIB;
+pub(crate) const DELETION_BATCH_BYTES: u64 = 4 * MIB;
+/// A node starts only if it can write a file of this size.
+pub const START_PROBE_BYTES: u64 = MIB;
+
+/// Limits the store's write buffers, which must fit on a disk that has just become full.
+pub fn max_write_buffer_bytes(table_file_bytes: u64) -> u64 {
+    4 * table_file_bytes
+}
 
 /// How full a disk is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -78,9 +63,10 @@ impl DiskUsage {
 
     /// The space that log entries and snapshots may use. The rest is for a flush.
     pub fn usable_bytes(self) -> u64 {
-        // A flush writes the rows in the store's write buffers to table files. Their size is estimated as that of four
-        // table files. But all of these rows are still in the log, so they can't exceed its size.
-        let unflushed_bytes = self.log_bytes.min(4 * self.table_file_bytes());
+        // A flush writes the rows in the store's write buffers to table files. All of these rows are still in the log, so
+        // they can't exceed its size.
+        let buffer_bytes = max_write_buffer_bytes(self.table_file_bytes());
+        let unflushed_bytes = self.log_bytes.min(buffer_bytes);
         self.available_bytes().saturating_sub(unflushed_bytes)
     }
 
@@ -149,6 +135,16 @@ impl DiskUsage {
             .unwrap_or((self.total_bytes / 5).min(2048 * MIB))
     }
 
+    /// The space that writes can use before the disk is full.
+    pub fn writable_bytes(self) -> u64 {
+        self.spare_bytes().saturating_sub(self.limit_bytes())
+    }
+
+    /// Whether a node that rebuilds its replicas has the space to keep its damaged data meanwhile.
+    pub fn can_keep_damaged_data(self, size_bytes: u64) -> bool {
+        self.writable_bytes() >= 3 * size_bytes
+    }
+
     /// Whether the node should leave all writes to the other replicas where possible.
     pub fn is_exhausted(self) -> bool {
         self.spare_bytes() < self.limit_bytes() / 2
@@ -192,6 +188,30 @@ impl DiskUsage {
         }
     }
 
+    /// Describes a disk that is low on space, or full.
+    pub fn problem(self, level: DiskLevel) -> Option<Problem> {
+        let (kind, consequence, limit_bytes) = match level {
+            DiskLevel::Normal => return None,
+            DiskLevel::Low => (
+                ProblemKind::DiskLow,
+                "will be refused below",
+                self.limit_bytes(),
+            ),
+            DiskLevel::Full => (
+                ProblemKind::DiskFull,
+                "are refused until it has",
+                self.resume_bytes(),
+            ),
+        };
+        let spare = self.spare_bytes() >> 20;
+        let total = self.total_bytes >> 20;
+        let limit = limit_bytes >> 20;
+        let message = format!(
+            "the disk has {spare} of {total} MiB left; writes that need its space {consequence} {limit} MiB"
+        );
+        Some(Problem::new(kind, message, FIX))
+    }
+
     /// Returns the size that the reserve of a running node should have. It grows with the node's data. On a full
     /// disk, all of it is freed except for the part that the next start needs.
     pub fn wanted_reserve_bytes(self, level: DiskLevel, data_bytes: u64) -> u64 {
@@ -203,6 +223,22 @@ impl DiskUsage {
             DiskLevel::Full => START_RESERVE_BYTES.min(self.reserve_bytes),
             DiskLevel::Normal | DiskLevel::Low => whole,
         }
+    }
+
+    /// Returns the size to which a starting node must shrink its reserve, or `None` if it can start without that space.
+    pub fn reserve_bytes_at_start(self) -> Option<u64> {
+        // The disk counts as too full for a start if it has less free space than the reserve occupies.
+        if self.free_bytes >= self.reserve_bytes {
+            return None;
+        }
+
+        // Keep a part for another start, unless this one needs all of it.
+        let can_keep_part = self.spare_bytes() >= 4 * START_RESERVE_BYTES;
+        Some(if can_keep_part {
+            START_RESERVE_BYTES
+        } else {
+            0
+        })
     }
 
     /// The size of table files. They are small on a small disk, so that compactions fit into the spare space.
@@ -222,6 +258,13 @@ impl DiskUsage {
         }
     }
 
+    /// Whether the old versions of deleted keys make up for the missing space. A version frees up to twice its size,
+    /// because its earlier row may not have been compacted yet.
+    pub fn can_deletions_free_disk(self, deleted_bytes: u64) -> bool {
+        let missing_bytes = self.resume_bytes().saturating_sub(self.spare_bytes());
+        2 * deleted_bytes > missing_bytes
+    }
+
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
         // Paused deletions create no further old versions, so there is no point in waiting for more.
@@ -237,60 +280,6 @@ impl DiskUsage {
             useful_bytes = useful_bytes.min(shortfall_bytes / 2);
         }
         old_bytes > useful_bytes.max(MIB)
-    }
-}
-
-/// What a write means for a full disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SpaceNeed {
-    /// The write stores data.
-    Lasting,
-    /// A deletion: it needs space until the old version has been discarded.
-    Temporary,
-}
-
-/// Returns the need of a write, or `None` if a full disk must accept it anyway.
-///
-/// Only [data](keyspace::is_data) has a need. Administration must remain possible, and derived rows must follow the
-/// deletions that free space.
-fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
-    if !keyspace::is_data(key) {
-        None
-    } else if deletes || keyspace::is_cleanup(key) {
-        Some((key, SpaceNeed::Temporary))
-    } else {
-        Some((key, SpaceNeed::Lasting))
-    }
-}
-
-/// Returns the keys at which a transaction needs space.
-pub fn needs_of_writes(writes: &[TxnWrite]) -> Vec<(&Bytes, SpaceNeed)> {
-    writes
-        .iter()
-        .filter_map(|write| need(write.key(), write.is_delete()))
-        .collect()
-}
-
-/// Returns the keys at which a command outside of a transaction may need space.
-pub fn needs_of_command(operation: &Operation) -> Vec<(&Bytes, SpaceNeed)> {
-    match operation {
-        Operation::Delete { key }
-        | Operation::CompareAndSwap {
-            key, value: None, ..
-        } => need(key, true).into_iter().collect(),
-        Operation::Batch {
-            then, otherwise, ..
-        } => {
-            let writes = then.iter().chain(otherwise).filter(|step| !step.is_get());
-            writes
-                .filter_map(|step| need(step.key(), matches!(step, BatchStep::Delete { .. })))
-                .collect()
-        }
-        other => other
-            .written_keys()
-            .into_iter()
-            .filter_map(|key| need(key, false))
-            .collect(),
     }
 }
 

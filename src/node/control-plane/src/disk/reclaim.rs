@@ -1,39 +1,21 @@
-//! Frees space on a full disk. A deleted value is still in the Raft log, in the history, and in table files that have not
-//! been compacted. Each round removes it from all three:
-//!
-//! ```text
-//! shrink the log -> find the old versions -> wait -> the leaders discard them -> delete and compact files
-//! ```
-//!
-//! *Discarding* advances the safe point of a shard before its retention has passed, so all replicas lose this history. If that
-//! would not help, a round instead continues the *sweep*: one compaction of the whole store.
-//!
-//! A deletion that is larger than the free space takes many rounds. All of its versions are superseded at its commit
-//! timestamp, so after the first discard, the later ones have *expired* when they are written. A round frees these at once.
-//!
-//! History is normally discarded only while the disk is *full*, and refuses writes. But the user may still be deleting
-//! data when the disk accepts writes again. So a discard on a full disk begins a *follow-up* of ten minutes, in which
-//! history is also discarded while the space is merely *low*. With enough space, the follow-up continues the sweep, and
-//! discards only the history of shards that have [lost a replica](super::lagging_replicas). Otherwise, the deleted rows would
-//! still count towards the size of their shard, and could keep a node from receiving a new replica.
+//! Runs the rounds that free space on a full disk. [`kvorum_disk_policy::reclaim`] explains their steps.
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::compaction::Compactor;
 use super::lagging_replicas::LaggingReplicas;
-use kvorum_health::disk_space::{DiskLevel, DiskUsage};
-use kvorum_member::disk_space::{DiskSpace, LocalDisk, is_majority};
+use crate::maintenance::compaction::Compactor;
+use kvorum_disk_policy::reclaim::{self, FOLLOW_UP, GRACE, PAUSE, ReplicaSet, Sweep, Urgency};
+use kvorum_disk_policy::writes::is_majority;
+use kvorum_disk_policy::{DiskUsage, LocalDisk};
 use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rows::engine::Engine;
 use kvorum_rows::mvcc::{self, OldVersions};
 use kvorum_rows::shard_history;
-use kvorum_shard::reclaim::MIN_GARBAGE_BYTES;
 use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
@@ -41,17 +23,8 @@ pub const CALL: PeerCall<DiscardRequest, u64> = PeerCall::new(CallKind::DiscardV
 
 kvorum_replica::peer_calls!(CALL);
 
-const PAUSE: Duration = Duration::from_millis(500);
-/// Transactions and consumers have this long to finish with old versions.
-const GRACE: Duration = Duration::from_secs(5);
-/// The deletions that free a full disk may continue after it accepts writes again. So the rounds continue for this long
-/// while the space is low.
-const FOLLOW_UP: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CALLS: usize = 32;
-/// While a replica is copied to another node, its log can't be shrunk. On a full disk, a copy is restarted if it keeps more
-/// log than this. Smaller ones continue, because they move data away.
-const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 
 /// The request of [`CALL`].
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -81,7 +54,7 @@ pub async fn answer(member: Arc<Member>, request: DiscardRequest) -> Result<u64>
 pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     let mut reclaimer = DiskReclaimer {
         compactor,
-        sweep: None,
+        sweep: Sweep::default(),
         freed: Vec::new(),
         lagging: LaggingReplicas::default(),
         is_left_behind: false,
@@ -92,7 +65,7 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
     };
     loop {
         let is_closed = disk
-            .wait_for(|disk| disk.level != DiskLevel::Normal || reclaimer.is_following_up())
+            .wait_for(|disk| reclaimer.urgency(*disk).needs_round())
             .await
             .is_err();
         if is_closed {
@@ -114,34 +87,11 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             disk.reset_baseline();
         });
         sleep(PAUSE).await;
-        if !reclaimer.may_sweep(&member.disk) {
-            reclaimer.sweep = None;
+        if !reclaimer.urgency(member.disk.own()).may_sweep() {
+            reclaimer.sweep = Sweep::default();
             reclaimer.lagging.forget_counts();
         }
     }
-}
-
-/// One compaction of the whole store, in steps of a replica.
-struct CompactionSweep {
-    /// The sweep begins again if this changes, because rows may then have been deleted behind it.
-    replicas: ReplicaSet,
-    /// The replicas' total of deleted bytes when the sweep began. A complete sweep is repeated after further deletions: a
-    /// compaction may remove their expired versions before a round has seen which keys need one, too.
-    deleted_bytes: u64,
-    progress: SweepProgress,
-}
-
-enum SweepProgress {
-    /// The keys before this one have been handled.
-    ContinueAt(Bytes),
-    Complete,
-}
-
-/// Changes when the node gains or loses a replica, or replaces one with a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct ReplicaSet {
-    count: usize,
-    snapshot_installations: u64,
 }
 
 /// The old versions of one replica.
@@ -152,7 +102,7 @@ struct ReplicaHistory {
 
 struct DiskReclaimer {
     compactor: Arc<Compactor>,
-    sweep: Option<CompactionSweep>,
+    sweep: Sweep,
     /// The expired versions that a round has last tried to free.
     freed: Vec<OldVersions>,
     lagging: LaggingReplicas,
@@ -163,9 +113,9 @@ struct DiskReclaimer {
 }
 
 impl DiskReclaimer {
-    /// Frees space once; see the steps at the top of this file.
+    /// Frees space once.
     async fn round(&mut self, member: &Member) -> Result<()> {
-        if member.disk.own().level != DiskLevel::Normal {
+        if self.urgency(member.disk.own()).is_short() {
             shrink_log(member).await?;
         }
 
@@ -183,7 +133,7 @@ impl DiskReclaimer {
         // Expired versions need no grace. If they are the same as last time, a read or a snapshot is keeping them.
         let expired = self.find_expired(&groups).await?;
         let expired_bytes: u64 = expired.iter().map(|versions| versions.size_bytes).sum();
-        if expired_bytes > MIN_GARBAGE_BYTES && expired != self.freed {
+        if reclaim::is_worth_freeing(expired_bytes) && expired != self.freed {
             self.free(member, &expired).await?;
             self.freed = expired;
             return shrink_log(member).await;
@@ -195,9 +145,7 @@ impl DiskReclaimer {
         self.retain_expendable(member, usage, &ranges, &mut histories)
             .await?;
         if !is_worth_discarding(usage, &histories) {
-            // The search reads the whole history, and the next round repeats it. Pause four times as long as it took,
-            // within a limit, so that the node doesn't spend all its time on searching.
-            sleep(GRACE.min(began.elapsed() * 4)).await;
+            sleep(reclaim::pause_after_search(began.elapsed())).await;
             return self.continue_sweep(member, &ranges).await;
         }
 
@@ -212,7 +160,7 @@ impl DiskReclaimer {
         }
 
         // Discard the history, unless the disk has enough space by now.
-        if member.disk.own().level == DiskLevel::Full {
+        if self.urgency(member.disk.own()).begins_follow_up() {
             self.follow_up_until = Instant::now() + FOLLOW_UP;
         }
         if self.usage_if_short(member).is_some() {
@@ -229,9 +177,10 @@ impl DiskReclaimer {
         ranges: &[KeyRange],
         histories: &mut Vec<ReplicaHistory>,
     ) -> Result<()> {
-        if member.disk.own().level == DiskLevel::Normal {
-            histories.retain(|history| self.lagging.has_lost_replica(&history.group));
-        }
+        let urgency = self.urgency(member.disk.own());
+        histories.retain(|history| {
+            urgency.may_include_shard(|| self.lagging.has_lost_replica(&history.group))
+        });
 
         // All may be discarded shortly after an earlier discard, or if the versions of deleted keys would free enough space.
         if self.is_following_up() || self.can_deletions_free_disk(usage, ranges).await? {
@@ -248,8 +197,11 @@ impl DiskReclaimer {
         Instant::now() < self.follow_up_until
     }
 
-    fn may_sweep(&self, disk: &DiskSpace) -> bool {
-        disk.own().level == DiskLevel::Full || self.is_following_up()
+    fn urgency(&self, disk: LocalDisk) -> Urgency {
+        Urgency {
+            level: disk.level,
+            is_following_up: self.is_following_up(),
+        }
     }
 
     /// Returns the versions that `groups` still store, although their safe points have passed them.
@@ -286,29 +238,23 @@ impl DiskReclaimer {
         Ok(histories)
     }
 
-    /// Returns whether the old versions of deleted keys make up for the missing space. A version frees up to twice its
-    /// size, because its earlier row may not have been compacted yet.
     async fn can_deletions_free_disk(&self, usage: DiskUsage, ranges: &[KeyRange]) -> Result<bool> {
         let ranges = ranges.to_vec();
         let measure = move |engine: &dyn Engine| mvcc::deleted_bytes(&*engine.view(), &ranges);
         let deleted_bytes = self.compactor.on_engine(measure).await?;
-        let missing_bytes = usage.resume_bytes().saturating_sub(usage.spare_bytes());
-        Ok(2 * deleted_bytes > missing_bytes)
+        Ok(usage.can_deletions_free_disk(deleted_bytes))
     }
 
-    /// Returns the usage of the disk if it is full, or during a follow-up if it is low on space or a shard has lost a
-    /// replica. Otherwise returns `None`, and no history may be discarded.
+    /// Returns the usage of the disk, or `None` if no history may be discarded.
     fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
-        let has_lost_replica = |group: &Arc<Group>| self.lagging.has_lost_replica(group);
-        let min_level = if !self.is_following_up() {
-            DiskLevel::Full
-        } else if member.multiraft().groups().iter().any(has_lost_replica) {
-            DiskLevel::Normal
-        } else {
-            DiskLevel::Low
+        let has_lost_replica = || {
+            let groups = member.multiraft().groups();
+            groups
+                .iter()
+                .any(|group| self.lagging.has_lost_replica(group))
         };
         let own = member.disk.own();
-        if own.level < min_level {
+        if !self.urgency(own).may_discard(has_lost_replica) {
             return None;
         }
         own.usage
@@ -359,9 +305,9 @@ impl DiskReclaimer {
         Ok(())
     }
 
-    /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
+    /// Compacts the next part of the store.
     async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
-        if !self.may_sweep(&member.disk) {
+        if !self.urgency(member.disk.own()).may_sweep() {
             return Ok(());
         }
         let replicas = ReplicaSet {
@@ -374,35 +320,11 @@ impl DiskReclaimer {
             .iter()
             .map(|group| group.state().garbage.deleted_bytes)
             .sum();
-        let (start, deleted_bytes) = match &self.sweep {
-            Some(sweep) if sweep.replicas == replicas => match &sweep.progress {
-                SweepProgress::ContinueAt(key) => (key.clone(), sweep.deleted_bytes),
-                SweepProgress::Complete
-                    if deleted_now > sweep.deleted_bytes + MIN_GARBAGE_BYTES =>
-                {
-                    (Bytes::new(), deleted_now)
-                }
-                SweepProgress::Complete => return Ok(()),
-            },
-            // No sweep has begun, or the replicas have changed since it began. Start at the first key of the store.
-            _ => (Bytes::new(), deleted_now),
+        let Some(part) = self.sweep.next_part(replicas, deleted_now, ranges) else {
+            return Ok(());
         };
-
-        // The part ends where the next replica begins. If no replica follows, it extends to the end of the store.
-        let next_replica = ranges.iter().find(|range| range.start > start);
-        let end = next_replica.map(|range| range.start.clone());
-        let progress = match &end {
-            Some(key) => SweepProgress::ContinueAt(key.clone()),
-            None => SweepProgress::Complete,
-        };
-        self.sweep = Some(CompactionSweep {
-            replicas,
-            deleted_bytes,
-            progress,
-        });
-
         self.compactor
-            .compact_keys(&member.disk, &KeyRange::new(start, end), 0)
+            .compact_keys(&member.disk, &part, 0)
             .await
             .map(drop)
     }
@@ -415,19 +337,15 @@ fn is_worth_discarding(usage: DiskUsage, histories: &[ReplicaHistory]) -> bool {
 
 /// Shrinks the Raft log if it is large compared with the space that is left.
 async fn shrink_log(member: &Member) -> Result<()> {
-    let Some(usage) = member.disk.own().usage else {
+    let multiraft = member.multiraft();
+    let Some(shrink) = reclaim::log_shrink(member.disk.own(), multiraft.log_bytes()) else {
         return Ok(());
     };
-    if member.multiraft().log_bytes() <= usage.spare_bytes() / 8 {
-        return Ok(());
+    if let Some(max_bytes) = shrink.max_copy_log_bytes {
+        multiraft.release_log_of_copies(max_bytes);
     }
-
-    if member.disk.own().level == DiskLevel::Full {
-        member.multiraft().release_log_of_copies(MAX_COPY_LOG_BYTES);
-    }
-    member
-        .multiraft()
-        .shrink_log(member.multiraft().groups(), usage.available_bytes() / 4)
+    multiraft
+        .shrink_log(multiraft.groups(), shrink.max_copied_bytes)
         .await?;
 
     // The next step needs the new free space. Wait for two measurements, because the first may have begun too early.
