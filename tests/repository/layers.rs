@@ -57,7 +57,7 @@ const EXCEPTIONS: [(&str, &[&str]); 4] = [
     // The public API has one type for all errors, and one of its causes is a duplicate value.
     ("types/src/error.rs", &["unique index"]),
     // An error message tells users why their transaction has grown.
-    ("txn_driver/constraints.rs", &["unique index"]),
+    ("transactions/src/constraints.rs", &["unique index"]),
     // The leases and etcd's API share this check, and etcd's crate must not depend on the node.
     ("gateway/src/leases.rs", &["lessor", "lease_request"]),
 ];

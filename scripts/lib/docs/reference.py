@@ -7,7 +7,7 @@ import sys
 from pages import ROOT, fill, read, table
 
 BASE_LIMITS = "src/base/types/src/limits.rs"
-NODE = "src/node/member/src/requests/"
+NODE = "src/node/requests/src/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
     ("MAX_CONNECTIONS", "src/node/gateway/src/file_budget.rs", "Connections to all gRPC ports; fewer with little memory or few files."),

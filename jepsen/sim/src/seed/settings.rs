@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_protocol::v1::PlacementSettings;
 use kvorum_sim::plan::ExtremeSettings;
 use kvorum_sim_hosts::{DiskBehavior, tune};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum_client::Client;
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
     ChangePlacementRequest, CompactRequest, GetPlacementReply, GetPlacementRequest, MoveReplica,

@@ -1,7 +1,7 @@
 //! Deletions free a follower whose disk is full, although its shards have a majority without it.
 
 use kvorum_client::Client;
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_protocol::v1::CompactRequest;
 use kvorum_types::{ErrorKind, Timestamp};
 use tokio::time::sleep;

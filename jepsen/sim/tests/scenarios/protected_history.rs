@@ -9,7 +9,7 @@ use kvorum_backup_tool::{
 };
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetState};
 use kvorum_client::{Client, HaltedRow, IndexKind, IndexSpec, RowErrorPolicy};
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_client::Client;
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_memory::{MemoryAccount, OwnWork, Purpose};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;

@@ -16,7 +16,7 @@
 //! | --- | --- |
 //! | connections, calls, their messages and their responses | `kvorum-gateway` |
 //! | the requests of a session | `session_memory` in `kvorum-grpc` |
-//! | the reply to each request | `reply_memory` in `kvorum-member` |
+//! | the reply to each request | `reply_memory` in `kvorum-requests` |
 //!
 //! Other code reserves memory only if the request doesn't show the size, or if the data outlives the call.
 

@@ -11,13 +11,13 @@ use crate::nodes::{self, ActivityNode, ranges_of};
 use crate::{hot_keys, locks, service, sizes};
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_gateway::GrpcMethod;
-use kvorum_member::access::RequestAuthorizer;
-use kvorum_member::{Feature, FeatureContext, unknown_request};
+use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::CallHandlers;
+use kvorum_requests::{Feature, FeatureContext, unknown_request};
 use kvorum_types::{Error, KeyRange, Result, limits, printable};
 
 /// A request has one range, whose bounds can be a little longer than keys.

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{hot_keys, locks, sizes};
-use kvorum_member::{FeatureContext, unknown_request};
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::{PeerCall, PeerCallClass, Protobuf};
+use kvorum_requests::{FeatureContext, unknown_request};
 use kvorum_types::{KeyRange, Result};
 
 /// Every node can answer.

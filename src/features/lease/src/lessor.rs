@@ -23,12 +23,12 @@ use crate::rows::{
 };
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_definitions::lease_keys;
-use kvorum_member::FeatureContext;
 use kvorum_multiraft::LeaderToken;
 use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;
+use kvorum_requests::FeatureContext;
 use kvorum_types::codec;
 use kvorum_types::{
     Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,

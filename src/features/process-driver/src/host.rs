@@ -18,12 +18,12 @@ use crate::driver::Driver;
 use crate::engine::ProcessEngine;
 use crate::store::{EngineShard, ShardStore, StoredRows};
 use kvorum_client::Client;
-use kvorum_member::FeatureContext;
+use kvorum_context::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_member::internal_rows::InternalRows;
-use kvorum_member::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_memory::{CallMemory, FairSemaphore};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
+use kvorum_requests::FeatureContext;
 use kvorum_types::codec::keyspace::partitioned_range;
 use kvorum_types::{
     Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite,

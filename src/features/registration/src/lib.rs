@@ -14,7 +14,7 @@ use console::ApiEndpoint;
 #[cfg(feature = "command")]
 use kvorum_command::feature::{CommandEntry, ImportEntry};
 use kvorum_gateway::{GatewayNode, PortHandler};
-use kvorum_member::{Feature, FeatureEntry};
+use kvorum_requests::{Feature, FeatureEntry};
 
 /// All parts of a feature. [`Registration::of`] leaves the optional ones empty.
 pub struct Registration {

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::NodeLifecycle;
 use kvorum_client::sink::SinkReport;
-use kvorum_member::leader_tasks::next_tick;
+use kvorum_context::leader_tasks::next_tick;
 use kvorum_member::measurements::{LagHistory, LagSource, now_unix_ms};
 use kvorum_platform::AlignedTimer;
 use kvorum_replica::system_cache::SystemCache;

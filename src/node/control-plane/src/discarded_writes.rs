@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::identity;
 use kvorum_definitions::records::backed_up_records;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::{DiscardedEntries, DiscardedWrite};
 use kvorum_platform::fs::{OpenMode, file_system};
 use kvorum_platform::task;

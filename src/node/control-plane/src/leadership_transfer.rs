@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use kvorum_member::candidates::{CallTimeout, Candidates};
+use kvorum_context::candidates::{CallTimeout, Candidates};
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_types::{NodeId, Result};
 

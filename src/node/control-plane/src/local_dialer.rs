@@ -7,14 +7,14 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::running_member::RunningMember;
+use kvorum_context::cluster_map;
 use kvorum_gateway::Caller;
-use kvorum_member::cluster_map;
-use kvorum_member::requests::admission;
-use kvorum_member::requests::reply_memory::{ReplyEstimate, ReplyMemory};
 use kvorum_memory::{CallMemory, MemoryLimit};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
+use kvorum_requests::admission;
+use kvorum_requests::reply_memory::{ReplyEstimate, ReplyMemory};
 use kvorum_routing::{AttemptDeadline, Dialer, GrpcDialer, Link, LinkError, NodeAddress};
 use kvorum_tls::Connector;
 use kvorum_types::{Error, Result};

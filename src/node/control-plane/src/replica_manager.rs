@@ -23,8 +23,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_member::member::Member;
-use kvorum_member::oracle_client::OracleClient;
+use kvorum_context::oracle_client::OracleClient;
+use kvorum_member::Member;
 use kvorum_multiraft::{Group, NewShard, RemovalVote};
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;

@@ -21,36 +21,36 @@ use crate::placement::{Placement, redundancy};
 use crate::replica_manager::ReplicaManager;
 use crate::store::OpenStore;
 use crate::{identity, leadership_transfer};
-use kvorum_member::access::{self, DelegatedClients};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::disk_space;
-use kvorum_member::internal_client::InternalClient;
+use kvorum_context::config::NodeConfig;
+use kvorum_context::disk_space;
+use kvorum_context::internal_client::InternalClient;
+use kvorum_context::memory_budget::MemoryBudget;
+use kvorum_context::oracle_client::OracleClient;
+use kvorum_context::security::NodeSecurity;
+use kvorum_context::{calls, cluster_map, stall_detector};
+use kvorum_member::Member;
 use kvorum_member::internal_rows::InternalRows;
-use kvorum_member::member::Member;
-use kvorum_member::memory_budget::MemoryBudget;
-use kvorum_member::oracle_client::OracleClient;
-use kvorum_member::reads::closed_timestamp_updates;
-use kvorum_member::requests::admission::RequestAdmission;
-use kvorum_member::requests::dispatch::Dispatcher;
-use kvorum_member::requests::feature::{FeatureContext, FeatureEntry, SharedValues};
-use kvorum_member::requests::in_flight::InFlightRequests;
-use kvorum_member::requests::{backup, history, protections};
-use kvorum_member::security::NodeSecurity;
-use kvorum_member::txn_driver::{self, TxnRouter};
-use kvorum_member::{calls, cluster_map, stall_detector};
 use kvorum_multiraft::{
     ELECTION_INTERVAL, Group, INDEX_BYTES_PER_ENTRY, MultiRaft, MultiRaftConfig, Timing,
 };
+use kvorum_permissions::DelegatedClients;
 use kvorum_platform::{ByteSemaphore, task};
+use kvorum_reads::closed_timestamp_updates;
 use kvorum_replica::clocks;
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::read_index::{self, ReadIndexClient};
 use kvorum_replica::replica::ReplicaContext;
 use kvorum_replica::timestamps::TimestampBatcher;
+use kvorum_requests::admission::RequestAdmission;
+use kvorum_requests::dispatch::Dispatcher;
+use kvorum_requests::feature::{FeatureContext, FeatureEntry, SharedValues};
+use kvorum_requests::in_flight::InFlightRequests;
+use kvorum_requests::{backup, history, protections};
 use kvorum_routing::Dialer;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
+use kvorum_transactions::TxnRouter;
 use kvorum_types::{ClusterId, Error, Lock, NodeRecord, Result, ShardId};
 
 /// What a member shares with the rest of its node.
@@ -66,7 +66,7 @@ pub struct RunningMember {
     pub member: Arc<Member>,
     oracle: Arc<OracleClient>,
     rows: Arc<InternalRows>,
-    rules_writer: Arc<access::RulesWriter>,
+    rules_writer: Arc<kvorum_permissions::RulesWriter>,
     replicas: Arc<ReplicaManager>,
     placement: Arc<Placement>,
     compactor: Arc<Compactor>,
@@ -131,7 +131,7 @@ impl RunningMember {
         // Create the handling of requests and transactions.
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(&member.transactions);
-        let (blocking_locks, expediter) = txn_driver::expediter(router.clone());
+        let (blocking_locks, expediter) = kvorum_transactions::expediter(router.clone());
         let node = Arc::new(FeatureContext {
             member: member.clone(),
             rows: InternalRows::new(&member, router),
@@ -154,7 +154,7 @@ impl RunningMember {
         let running = Self {
             member,
             oracle,
-            rules_writer: access::RulesWriter::new(rows.clone()),
+            rules_writer: kvorum_permissions::RulesWriter::new(rows.clone()),
             rows,
             replicas,
             placement,
@@ -171,7 +171,7 @@ impl RunningMember {
 
         let member = Arc::downgrade(&running.member);
         running.spawn(expediter);
-        running.spawn(txn_driver::run_driver(running.rows.router.clone()));
+        running.spawn(kvorum_transactions::run_driver(running.rows.router.clone()));
         running.spawn(expiry::run(member.clone(), engine.clone()));
         running.spawn(redundancy::run(member, engine.clone()));
         Ok(Arc::new(running))
@@ -238,7 +238,7 @@ impl RunningMember {
             stopping.clone(),
         ));
         self.placement.start_tasks(stopping);
-        task::spawn(txn_driver::run_recovery(
+        task::spawn(kvorum_transactions::run_recovery(
             node.rows.router.clone(),
             stopping.clone(),
         ));
@@ -317,16 +317,20 @@ impl RunningMember {
             member,
             |member, (id, operation)| async move { member.execute_here(id, operation).await },
         );
-        handlers.add(txn_driver::CALL, &member.transactions, txn_driver::answer);
         handlers.add(
-            txn_driver::LIST_CALL,
+            kvorum_transactions::CALL,
             &member.transactions,
-            txn_driver::answer,
+            kvorum_transactions::answer,
         );
         handlers.add(
-            txn_driver::WAITING_CALL,
+            kvorum_transactions::LIST_CALL,
             &member.transactions,
-            txn_driver::answer,
+            kvorum_transactions::answer,
+        );
+        handlers.add(
+            kvorum_transactions::WAITING_CALL,
+            &member.transactions,
+            kvorum_transactions::answer,
         );
         handlers.add(read_index::CALL, member.replicas(), read_index::answer);
         handlers.add(
@@ -334,11 +338,15 @@ impl RunningMember {
             &member.closed_timestamps,
             closed_timestamp_updates::answer,
         );
-        handlers.add(access::GET_RULES, &self.rows, access::answer_get);
         handlers.add(
-            access::CHANGE_RULES,
+            kvorum_permissions::GET_RULES,
+            &self.rows,
+            kvorum_permissions::answer_get,
+        );
+        handlers.add(
+            kvorum_permissions::CHANGE_RULES,
             &self.rules_writer,
-            access::RulesWriter::answer,
+            kvorum_permissions::RulesWriter::answer,
         );
         handlers.add(disk_space::CALL, &member.disk, disk_space::answer);
         handlers.add(reclaim::CALL, member, reclaim::answer);

@@ -15,8 +15,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::{identity, store};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::security::DEFAULT_AUDIT_LOG;
+use kvorum_context::config::NodeConfig;
+use kvorum_context::security::DEFAULT_AUDIT_LOG;
 use kvorum_platform::fs::file_system;
 use kvorum_types::{ClusterVersion, Error, Result};
 

@@ -5,8 +5,8 @@ use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::placement::redundancy;
 use crate::replica_problems;
 use kvorum_health::{Problem, ProblemKind, Severity};
+use kvorum_member::Member;
 use kvorum_member::measurements::now_unix_ms;
-use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, Role};
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::lock_report::{ListedLock, LockStatus};
@@ -27,7 +27,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
         return Vec::new();
     }
     let mut problems = problems_of_replicas(member);
-    problems.extend(kvorum_member::requests::backup::unfinished_restore(member));
+    problems.extend(kvorum_requests::backup::unfinished_restore(member));
     problems.extend(protected_history::problems(&member.protections));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use crate::identity;
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_multiraft::{DiskSegments, MemorySegments, SegmentDirectory};
 use kvorum_platform::task;
 use kvorum_rows::engine::{Durability, MemoryEngine, SharedEngine, WriteBatch};
@@ -128,7 +128,7 @@ async fn open_engine(
 ) -> Result<OpenEngine> {
     use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
-    let plan = kvorum_member::memory_budget::MemoryBudget::new(config.memory_mib);
+    let plan = kvorum_context::memory_budget::MemoryBudget::new(config.memory_mib);
     let disk = crate::disk::files::measure(&config.data_dir, None);
     let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| {
         disk.table_file_bytes()

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::services::access::AccessService;
 use kvorum_client::Client;
+use kvorum_context::memory_budget::MemoryBudget;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::status;
 use kvorum_gateway::audit::AuditLog;
@@ -16,7 +17,6 @@ use kvorum_gateway::{
     AdmittedCall, CallLimits, Caller, GatewayNode, InFlightResponses, Principal, QuotaPermit,
     RulesFreshness, UserPermissions,
 };
-use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_memory::{MemoryLimit, Purpose};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::v1;

@@ -13,17 +13,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::cluster_map::applied_rows;
-use crate::member::{Member, upgrade};
-use crate::reads::ReplicaReader;
+use crate::Member;
 use crate::system_records::SystemRecords;
-use crate::txn_driver::{self, TxnRouter};
+use kvorum_context::cluster_map::applied_rows;
+use kvorum_context::leader_tasks::upgrade;
 use kvorum_disk_policy::writes::SpaceNeed;
 use kvorum_platform::task;
+use kvorum_reads::ReplicaReader;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_shard::{PageRequest, ScanPage};
+use kvorum_transactions::TxnRouter;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
@@ -56,7 +57,7 @@ impl InternalRows {
     }
 
     /// Returns the whole member, or `Unavailable` if the node is stopping.
-    pub(crate) fn member(&self) -> Result<Arc<Member>> {
+    pub fn member(&self) -> Result<Arc<Member>> {
         upgrade(&self.member)
     }
 
@@ -309,9 +310,9 @@ impl InternalRows {
         }
     }
 
-    /// See [`txn_driver::set_constraint`].
+    /// See [`kvorum_transactions::set_constraint`].
     pub async fn set_constraint(&self, constraint: &WriteConstraint) {
-        txn_driver::set_constraint(&self.router, constraint).await;
+        kvorum_transactions::set_constraint(&self.router, constraint).await;
     }
 
     /// Checks that the shard of a key has disk space for new data. Commits check this only in the keyspaces for data.
@@ -355,7 +356,7 @@ impl InternalRows {
             unique: rand::random(),
         };
         let commit = TxnCommit { id, part }.normalise_internal()?;
-        txn_driver::commit(&self.router, commit, deadline).await
+        kvorum_transactions::commit(&self.router, commit, deadline).await
     }
 }
 
@@ -377,11 +378,7 @@ pub async fn local_rows(
 
 /// Returns the part of `range` in `shard`, if a scan begins with it. Otherwise, the scan would skip the rows in a shard
 /// that this node lacks, or that was just split off.
-pub(crate) fn first_part(
-    shard: &KeyRange,
-    range: &KeyRange,
-    direction: Direction,
-) -> Option<KeyRange> {
+pub fn first_part(shard: &KeyRange, range: &KeyRange, direction: Direction) -> Option<KeyRange> {
     let part = shard.intersect(range)?;
     let is_first = match direction {
         Direction::Forward => part.start == range.start,
@@ -400,7 +397,7 @@ pub fn rest(part: &KeyRange, range: &KeyRange, direction: Direction) -> Option<B
     }
 }
 
-pub(crate) fn not_here(shard: &str) -> Error {
+pub fn not_here(shard: &str) -> Error {
     Error::moved(
         format!("this node has no replica of {shard}: refresh the cluster map"),
         Moved::default(),

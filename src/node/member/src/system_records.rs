@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::reads::ReplicaReader;
 use kvorum_protocol::convert;
+use kvorum_reads::ReplicaReader;
 use kvorum_shard::PageRequest;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{

@@ -14,9 +14,9 @@ use crate::endpoints::endpoints;
 use crate::node::ConsoleNode;
 use crate::{assets, origin};
 use kvorum_gateway::{CallHead, CallRoute, MAX_LOGIN_BYTES, Rejection, admit};
-use kvorum_member::requests::feature::SharedValues;
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_registration::console::{ApiEndpoint, ApiRequest, parse_query};
+use kvorum_requests::feature::SharedValues;
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// Escapes make a value longer in JSON.

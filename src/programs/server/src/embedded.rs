@@ -8,9 +8,9 @@ use tokio::time::{Duration, Instant};
 
 use crate::{FEATURES, server};
 use kvorum_client::Client;
+use kvorum_context::config::NodeConfig;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{FileBudget, GatewayNode};
-use kvorum_member::config::NodeConfig;
 use kvorum_types::{Error, Result};
 
 /// The address of the embedded node in its cluster map. Nothing listens at this address.

@@ -51,8 +51,8 @@ mod tests {
 
     use crate::{Embedded, NodeConfig};
     use kvorum_access::{AccessChange, AccessLevel, Grant, GrantScope, UserRecord};
-    use kvorum_member::access::change_rules;
-    use kvorum_member::{Feature, FeatureContext};
+    use kvorum_permissions::change_rules;
+    use kvorum_requests::{Feature, FeatureContext};
     use kvorum_types::codec::keyspace::feature_key;
     use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp, TxnWrite};
 

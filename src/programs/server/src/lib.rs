@@ -18,12 +18,12 @@ pub mod testing;
 pub use embedded::Embedded;
 pub use etcd_settings::EtcdSettings;
 pub use features::{FEATURES, injected_bug, port_of};
+pub use kvorum_context::config::{ChangelogRetention, NodeConfig};
+pub use kvorum_context::memory_budget::{check_memory_mib, default_memory_mib};
+pub use kvorum_context::security::{check_exposure, node_names};
 pub use kvorum_control_plane::membership::rebuild::needs_restart;
 #[cfg(feature = "rocksdb")]
 pub use kvorum_control_plane::offline::{
     DirectoryReport, RangeSource, SurvivingData, check_directory, disable_tls,
 };
-pub use kvorum_member::config::{ChangelogRetention, NodeConfig};
-pub use kvorum_member::memory_budget::{check_memory_mib, default_memory_mib};
-pub use kvorum_member::security::{check_exposure, node_names};
 pub use server::Node;

@@ -21,15 +21,15 @@ use crate::unique::{self, UniqueCheck};
 use crate::wire;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
 use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key, offline_marker_key};
-use kvorum_member::access::RequestAuthorizer;
-use kvorum_member::txn_driver::WriteCheck;
-use kvorum_member::{CommitBuilder, Feature, FeatureContext, unknown_request};
+use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::{
     self, index_catalogue_request, index_version_reply, index_version_request,
 };
 use kvorum_replica::peer_call::CallHandlers;
+use kvorum_requests::{CommitBuilder, Feature, FeatureContext, unknown_request};
+use kvorum_transactions::WriteCheck;
 use kvorum_types::bugs::Bug;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, RequestId, Result, Timestamp};

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope;
+use kvorum_context::internal_client::InternalClient;
 use kvorum_index_core::{IndexDefinition, IndexKind, IndexVersionId};
-use kvorum_member::access::{RequestAuthorizer, lacks};
-use kvorum_member::internal_client::InternalClient;
+use kvorum_permissions::{RequestAuthorizer, lacks};
 use kvorum_protocol::convert::{index_spec_from_proto, indexed_keys};
 use kvorum_protocol::v1;
 use kvorum_types::{Error, ErrorKind, Result};

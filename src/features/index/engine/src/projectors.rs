@@ -22,15 +22,15 @@ use crate::turns::Turns;
 use crate::unique::UniqueIndexBuilder;
 use crate::wire;
 use kvorum_client::Client;
+use kvorum_context::leader_tasks::{LeaderTask, LeaderTasks};
+use kvorum_context::memory_budget::MemoryBudget;
 use kvorum_index_core::{IndexDefinition, IndexKind, IndexVersionId, checkpoint_key};
-use kvorum_member::FeatureContext;
-use kvorum_member::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_member::measurements::{LagSource, now_unix_ms};
-use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_replica::system_cache::SystemCache;
+use kvorum_requests::FeatureContext;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
 

@@ -16,14 +16,15 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::ranking_cache::RankingCache;
 use kvorum_client::Client;
+use kvorum_context::candidates::{CallTimeout, Candidates};
+use kvorum_context::cluster_map;
 use kvorum_definitions::index::keys::index_version_range;
 use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
-use kvorum_member::candidates::{CallTimeout, Candidates};
 use kvorum_member::internal_rows::InternalRows;
-use kvorum_member::{FeatureContext, cluster_map};
 use kvorum_memory::ComputeLimiter;
 use kvorum_multiraft::MultiRaft;
 use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass, PeerMessage};
+use kvorum_requests::FeatureContext;
 use kvorum_shard::ScanPage;
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,

@@ -7,7 +7,7 @@ use crate::query::query_text;
 use kvorum_access::AccessLevel::Read;
 use kvorum_client::{Client, ScanOptions};
 use kvorum_index_core::{IndexDefinition, Query, plan, tenant_keys};
-use kvorum_member::access::RequestAuthorizer;
+use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 

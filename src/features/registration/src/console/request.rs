@@ -13,7 +13,7 @@ use super::text::parse_key;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::Client;
 use kvorum_gateway::{AdmittedCall, lacks};
-use kvorum_member::requests::feature::SharedValues;
+use kvorum_requests::feature::SharedValues;
 use kvorum_types::{Error, KeyPrefix, Result, Timestamp, tuple};
 
 pub struct ApiRequest {

@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 use crate::definition_cache::DefinitionCache;
 use crate::engine::{CronSearches, SagaEngine};
 use crate::reader::SagaReader;
-use kvorum_member::FeatureContext;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_platform::AlignedTimer;
 use kvorum_process_driver::{Driver, EngineHost, QueueRate};
 use kvorum_protocol::v1::saga_catalogue_request::What;
 use kvorum_replica::system_cache::SystemCache;
+use kvorum_requests::FeatureContext;
 use kvorum_types::Result;
 
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);

@@ -19,13 +19,13 @@ use crate::cached::{SAGA_ROWS, ready_tasks, timer};
 use crate::engines::SagaEngines;
 use crate::start::{check_start, start_options};
 use kvorum_client::Client;
-use kvorum_member::CommitBuilder;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_process_driver::IndexEntries;
 use kvorum_protocol::convert::failure_to_proto;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
+use kvorum_requests::CommitBuilder;
 use kvorum_saga_core::limits;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,

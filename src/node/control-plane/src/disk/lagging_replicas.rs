@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use kvorum_disk_policy::reclaim::{ReplicaCounts, STALL_TIME};
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::Group;
 use kvorum_types::{NodeId, ShardId};
 

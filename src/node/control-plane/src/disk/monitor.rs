@@ -6,12 +6,12 @@ use std::sync::{Arc, Weak};
 use tokio::time::{Duration, Instant};
 
 use super::files;
+use kvorum_context::NodeContext;
+use kvorum_context::config::NodeConfig;
+use kvorum_context::disk_space::{CALL, DiskSpace};
 use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_disk_policy::writes::{FullDisk, is_report_due};
 use kvorum_disk_policy::{DiskUsage, NEAR_INTERVAL};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::disk_space::{CALL, DiskSpace};
-use kvorum_member::node_context::NodeContext;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::EngineActivity;

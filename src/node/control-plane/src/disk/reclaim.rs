@@ -10,7 +10,7 @@ use crate::maintenance::compaction::Compactor;
 use kvorum_disk_policy::reclaim::{self, FOLLOW_UP, GRACE, PAUSE, ReplicaSet, Sweep, Urgency};
 use kvorum_disk_policy::writes::is_majority;
 use kvorum_disk_policy::{DiskUsage, LocalDisk};
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::Group;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rows::engine::Engine;

@@ -20,10 +20,10 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use crate::store;
+use kvorum_context::disk_space::DiskSpace;
 use kvorum_disk_policy::DiskLevel;
 use kvorum_disk_policy::garbage::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
-use kvorum_member::disk_space::DiskSpace;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft, keys};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};

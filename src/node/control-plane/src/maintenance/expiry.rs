@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::gc::estimated_now;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::local_replicas::LocalReplicas;

@@ -27,9 +27,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
 use super::protected_history::{self, ProtectionsView};
+use kvorum_context::config::ChangelogRetention;
 use kvorum_disk_policy::garbage;
-use kvorum_member::config::ChangelogRetention;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;

@@ -20,9 +20,9 @@ use rand::seq::IndexedRandom;
 
 use super::standalone;
 use crate::{identity, peer_client};
+use kvorum_context::config::NodeConfig;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::{AddressBook, DuplicateNode, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_platform::fs::file_system;

@@ -4,9 +4,9 @@
 use futures::future::join_all;
 
 use crate::peer_client;
+use kvorum_context::config::NodeConfig;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_pacing::Backoff;
 use kvorum_tls::Connector;
 use kvorum_types::{Error, NodeRecord};

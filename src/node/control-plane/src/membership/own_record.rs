@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_member::cluster_map;
-use kvorum_member::leader_tasks::next_tick;
-use kvorum_member::member::Member;
+use kvorum_context::cluster_map;
+use kvorum_context::leader_tasks::next_tick;
+use kvorum_member::Member;
 use kvorum_multiraft::{Group, GroupScan};
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::{self, keyspace};

@@ -23,9 +23,9 @@ use serde::{Deserialize, Serialize};
 
 use super::standalone;
 use crate::{identity, leadership_transfer, peer_client, placement, replica_problems, store};
+use kvorum_context::config::NodeConfig;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::config::NodeConfig;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::{DamageKind, MultiRaft, NodeDamage};
 use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;

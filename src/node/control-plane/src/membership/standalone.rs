@@ -6,7 +6,7 @@
 
 use itertools::Itertools;
 
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_types::{Error, Result};
 
 /// Checks that a member may start. `others` has the addresses of the other members, which are empty if they are unknown.

@@ -25,9 +25,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::directory::{OfflineDirectory, OfflineStore};
 use crate::identity::Membership;
-use kvorum_member::requests::backup;
 use kvorum_multiraft::OfflineReplica;
 use kvorum_protocol::v1;
+use kvorum_requests::backup;
 use kvorum_rocksdb::RocksEngine;
 use kvorum_rows::engine::{Engine, Family, LayeredView, RowIter, View, WrittenRows};
 use kvorum_rows::mvcc::{self, Version};

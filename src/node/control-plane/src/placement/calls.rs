@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
 use super::load::ShardLoad;
-use kvorum_member::candidates::{CallTimeout, Candidates};
-use kvorum_member::member::Member;
+use kvorum_context::candidates::{CallTimeout, Candidates};
+use kvorum_member::Member;
 use kvorum_multiraft::{CopyProgress, LogId, RemovalVote};
 use kvorum_placement::{FailedChange, PlacementAction};
 use kvorum_protocol::v1;

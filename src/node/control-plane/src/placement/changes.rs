@@ -18,7 +18,8 @@ use super::calls::PlacementCommand;
 use super::load::{ShardLoad, ShardLoads};
 use super::moves::TRANSFER_TIMEOUT;
 use super::{merge, moves, split};
-use kvorum_member::member::{Member, upgrade};
+use kvorum_context::leader_tasks::upgrade;
+use kvorum_member::Member;
 use kvorum_multiraft::Group;
 use kvorum_placement::{
     FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction, crossing_percent,

@@ -16,7 +16,7 @@ use itertools::Itertools;
 
 use super::calls::{NodeReport, ShardReport};
 use super::record::PlacementRecord;
-use kvorum_member::cluster_map;
+use kvorum_context::cluster_map;
 use kvorum_placement::{ClusterView, PlacementNode, PlacementShard, stop_obstacle};
 use kvorum_types::{
     ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,

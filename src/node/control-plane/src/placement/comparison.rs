@@ -25,7 +25,7 @@ use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use super::calls::{self, ComparedRecords};
 use super::disputes;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;

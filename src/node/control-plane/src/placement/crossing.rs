@@ -7,7 +7,7 @@ use tokio::time::Duration;
 
 use super::calls;
 use super::cluster_report::ClusterReport;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_placement::PlacementShard;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, ShardId};
 

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::calls;
 use crate::leadership_transfer::transfer_to_any;
-use kvorum_member::leader_tasks::next_tick;
-use kvorum_member::member::Member;
+use kvorum_context::leader_tasks::next_tick;
+use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;

@@ -23,8 +23,8 @@ use super::calls::{self, AbsorbRequest, FreezePoint, MergeOutcome, MergeStatusRe
 use crate::membership::own_record::put_shard;
 use crate::replica_manager::ReplicaManager;
 use crate::store;
-use kvorum_member::candidates::{CallTimeout, Candidates};
-use kvorum_member::member::Member;
+use kvorum_context::candidates::{CallTimeout, Candidates};
+use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::reached;
 use kvorum_protocol::convert;

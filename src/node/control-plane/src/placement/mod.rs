@@ -49,15 +49,15 @@ pub use record::PlacementRecord;
 use crate::replica_manager::ReplicaManager;
 use changes::ReplicaChanges;
 use driver::PlacementDriver;
-use kvorum_member::FeatureContext;
-use kvorum_member::config::NodeConfig;
-use kvorum_member::leader_tasks::next_tick;
-use kvorum_member::member::Member;
+use kvorum_context::config::NodeConfig;
+use kvorum_context::leader_tasks::next_tick;
+use kvorum_member::Member;
 use kvorum_multiraft::RemovalVote;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::{AlignedTimer, KeyedLocks, task};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
+use kvorum_requests::FeatureContext;
 use kvorum_types::{Result, ShardId};
 
 /// How often each node checks whether it has frozen replicas.

@@ -14,7 +14,8 @@ use tokio::time::{Duration, Instant};
 
 use super::calls::{self, NewReplica};
 use crate::leadership_transfer::transfer_to_any;
-use kvorum_member::member::{Member, upgrade};
+use kvorum_context::leader_tasks::upgrade;
+use kvorum_member::Member;
 use kvorum_multiraft::Group;
 use kvorum_platform::reached;
 use kvorum_types::bugs::{self, Bug};

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::calls::{self, RedundancyRequest};
 use super::driver::PlacementDriver;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::keys;
 use kvorum_pacing::Backoff;
 use kvorum_placement::Redundancy;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::Placement;
 use super::calls::{NodeReport, ReportRequest, ShardReport};
+use kvorum_member::Member;
 use kvorum_member::measurements::now_unix_ms;
-use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::task::run_blocking;

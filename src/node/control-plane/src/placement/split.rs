@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_platform::reached;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert;

@@ -11,7 +11,7 @@ use kvorum_gateway::{
     AdmittedCall, CallRoute, Caller, Credential, GrpcMethod, GrpcService, MAX_LOGIN_BYTES,
     Principal, charge_reply, no_grants,
 };
-use kvorum_member::access::{self, PasswordAuthenticator};
+use kvorum_permissions::PasswordAuthenticator;
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{ClusterVersion, Error, Result};
@@ -128,12 +128,13 @@ impl AccessService {
             return Err(denied(no_grants(&user)));
         }
 
-        let lifetime = access::TokenLifetime {
+        let lifetime = kvorum_permissions::TokenLifetime {
             seconds: lifetime_s,
             renew_on_use,
         };
         let version = self.core.cluster_version(Duration::ZERO).await?;
-        let token = access::issue_token(&user.name, user.record.token_key, lifetime, version);
+        let token =
+            kvorum_permissions::issue_token(&user.name, user.record.token_key, lifetime, version);
         let reply = async { Ok(v1::LoginReply { token, lifetime_s }) };
         audit.record(&caller, ("login", ""), reply).await
     }
@@ -154,8 +155,8 @@ impl AccessService {
         let revoke = async {
             self.check_version("revoking a single token").await?;
             let _turn = admission.quotas.logout_turn(&call.user).await;
-            let change = AccessChange::LogOut(access::logout_of(token));
-            access::change_rules(&member, name, change).await
+            let change = AccessChange::LogOut(kvorum_permissions::logout_of(token));
+            kvorum_permissions::change_rules(&member, name, change).await
         };
         call.audited(("logout", ""), revoke).await?;
         admission.rules.wait_for_all_nodes().await;
@@ -209,7 +210,7 @@ impl AccessService {
         let (action, details) = describe(&change);
         let target = format!("{} {details}", request.name);
         let member = self.core.member()?;
-        let change = access::change_rules(&member, &request.name, change);
+        let change = kvorum_permissions::change_rules(&member, &request.name, change);
         self.core
             .security
             .audit
@@ -225,7 +226,7 @@ impl AccessService {
                 let record = UserRecord {
                     roles: user.roles.into_iter().collect(),
                     password_hash: self.passwords.hash(user.password).await?,
-                    token_key: access::new_token_key(),
+                    token_key: kvorum_permissions::new_token_key(),
                     ..UserRecord::default()
                 };
                 if grants.is_empty() {
@@ -249,7 +250,7 @@ impl AccessService {
             }
             What::SetPassword(password) => AccessChange::SetPassword(
                 self.passwords.hash(password).await?,
-                access::new_token_key(),
+                kvorum_permissions::new_token_key(),
             ),
             What::AddRole(role) => AccessChange::AddRole(role),
             What::RemoveRole(role) => AccessChange::RemoveRole(role),

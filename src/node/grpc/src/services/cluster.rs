@@ -6,11 +6,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use kvorum_access::AccessLevel;
+use kvorum_context::cluster_map;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement::{self, comparison};
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, UserPermissions, lacks};
-use kvorum_member::member::Member;
-use kvorum_member::{access, cluster_map};
+use kvorum_member::Member;
 
 use kvorum_multiraft::{AppliedRecord, Group};
 use kvorum_platform::task;
@@ -43,13 +43,13 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
             // A client stays with the cluster of its first map.
             member.check_no_foreign_cluster()?;
             let mut map = cluster_map::read(&member).await?;
-            access::filter_map(&call.user.permissions, &mut map);
+            kvorum_permissions::filter_map(&call.user.permissions, &mut map);
             Ok(map)
         })
         .route(CallRoute::STATUS)
         .unary("GetStatus", |call, _: v1::GetStatusRequest| async move {
             let mut status = call.state.core.status();
-            access::filter_status(&call.user.permissions, &mut status);
+            kvorum_permissions::filter_status(&call.user.permissions, &mut status);
             Ok(status)
         })
         .route(CallRoute::READ_CLUSTER)
@@ -86,7 +86,7 @@ async fn get_placement(
     let Protobuf(mut reply) = member
         .call_system_leader(placement::GET_PLACEMENT, &())
         .await?;
-    access::filter_placed_shards(&call.user.permissions, &mut reply.shards);
+    kvorum_permissions::filter_placed_shards(&call.user.permissions, &mut reply.shards);
     Ok(reply)
 }
 

@@ -34,12 +34,12 @@ use super::session_replies::{ReplyMessage, ReplyResources};
 use super::session_stream::ReplyStream;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{Caller, MessageReader};
-use kvorum_member::requests::admission::{RequestAdmission, delegated_user};
-use kvorum_member::requests::request_kind;
 use kvorum_platform::{FutureSet, task};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::{SessionReply, SessionRequest};
+use kvorum_requests::admission::{RequestAdmission, delegated_user};
+use kvorum_requests::request_kind;
 use kvorum_types::{Error, Result};
 
 /// The maximum number of a session's ordinary requests, including those whose replies are unread.

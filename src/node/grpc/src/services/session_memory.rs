@@ -26,7 +26,6 @@ use super::session_replies::MAX_REPLIES;
 use kvorum_gateway::{
     KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
 };
-use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_memory::{
     CallMemory, MemoryAccount, MemoryLimit, OwnWork, Purpose, REQUEST_COPIES, Reservation,
 };
@@ -34,6 +33,7 @@ use kvorum_platform::task;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::{SessionRequest, SessionRequests};
+use kvorum_requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_types::{Error, Result, limits};
 
 const PATH: &str = "/kvorum.v1.Kv/Session";

@@ -11,7 +11,7 @@ use crate::cluster::{CachedReport, ClusterCache, RECENT_S, ShardsReport};
 use kvorum_access::AccessLevel;
 use kvorum_client::ShardInfo;
 use kvorum_gateway::lacks;
-use kvorum_member::access::filter_placed_shards;
+use kvorum_permissions::filter_placed_shards;
 use kvorum_protocol::{v1, validate};
 use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::{key_text, non_empty, non_zero};

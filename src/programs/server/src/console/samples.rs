@@ -12,10 +12,10 @@ use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 use kvorum_control_plane::placement::redundancy;
 use kvorum_control_plane::status;
 use kvorum_member::measurements::{INTERVAL_MS, now_unix_ms};
-use kvorum_member::{Feature, FeatureContext};
 use kvorum_multiraft::{Group, Role};
 use kvorum_platform::{AlignedTimer, usage};
 use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass};
+use kvorum_requests::{Feature, FeatureContext};
 use kvorum_types::Result;
 
 /// Every node can answer.

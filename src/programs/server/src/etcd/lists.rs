@@ -15,9 +15,9 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use kvorum_etcd::ListListener;
-use kvorum_member::FeatureContext;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{PeerCall, PeerCallClass};
+use kvorum_requests::FeatureContext;
 use kvorum_types::Result;
 
 /// The prefix of a list, and its revision.

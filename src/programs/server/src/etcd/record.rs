@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{lists, replicas};
 use kvorum_etcd::{EtcdRecord, MemberAlarm};
-use kvorum_member::member::Member;
-use kvorum_member::{Feature, FeatureContext};
+use kvorum_member::Member;
 use kvorum_pacing::Backoff;
 use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass};
+use kvorum_requests::{Feature, FeatureContext};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The key of the record, in the system keyspace.

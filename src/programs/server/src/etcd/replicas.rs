@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvorum_member::FeatureContext;
 use kvorum_platform::AlignedTimer;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
+use kvorum_requests::FeatureContext;
 use kvorum_shard::ResolvedTxns;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};

@@ -2,7 +2,7 @@
 
 use metrics::Label;
 
-use kvorum_member::requests::request_kind::RequestKind;
+use kvorum_requests::request_kind::RequestKind;
 use kvorum_types::{ReadLevel, ReplicaRole};
 
 /// Registers the help texts with the installed metrics recorder, and creates all counters and histograms. Prometheus

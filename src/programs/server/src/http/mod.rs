@@ -33,8 +33,8 @@ use tonic::body::Body;
 use kvorum_gateway::{
     CallHead, CallRoute, ConnectionLimiter, GatewayNode, PortHandler, PortSettings, admit,
 };
-use kvorum_member::access::{UserPermissions, filter_status};
 use kvorum_memory::{CallMemory, Purpose};
+use kvorum_permissions::{UserPermissions, filter_status};
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetStatusReply;
 use kvorum_registration::Registration;

@@ -5,7 +5,7 @@ use tempfile::TempDir;
 
 use crate::embedded::Embedded;
 use kvorum_client::Client;
-use kvorum_member::config::NodeConfig;
+use kvorum_context::config::NodeConfig;
 use kvorum_types::{Error, Result};
 
 /// A store for one test: a complete node that keeps its data in memory.

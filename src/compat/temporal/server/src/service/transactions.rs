@@ -8,8 +8,8 @@ use prost::Message;
 
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations, WorkflowCall};
 use crate::router::EngineRouter;
-use kvorum_member::CommitBuilder;
 use kvorum_protocol::v1::{self, workflow_operation::What};
+use kvorum_requests::CommitBuilder;
 use kvorum_temporal_workflow::api::common::{Payload, Payloads, WorkflowType};
 use kvorum_temporal_workflow::api::{execution, normal_queue, service as rpc};
 use kvorum_temporal_workflow::machine::ActivityReport;

@@ -14,7 +14,7 @@ use crate::placement::calls::{self, NodeReport};
 use crate::placement::cluster_report::{ClusterReport, KnownShards};
 use crate::placement::leaderless::LeaderlessShards;
 use crate::placement::record::PlacementRecord;
-use kvorum_member::cluster_map;
+use kvorum_context::cluster_map;
 use kvorum_member::measurements::now_unix_ms;
 use kvorum_multiraft::LeaderToken;
 use kvorum_placement::{ClusterView, PlacementNode};

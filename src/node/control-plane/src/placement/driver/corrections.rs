@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::COMMAND_TIMEOUT;
 use crate::placement::calls::{self, NewReplica};
 use crate::placement::cluster_report::ClusterReport;
-use kvorum_member::member::Member;
+use kvorum_member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task;
 use kvorum_types::{NodeId, Result, ShardId};

@@ -10,7 +10,7 @@ use super::{DriverRound, REPORT_TIMEOUT};
 use crate::placement::calls;
 use crate::placement::cluster_report::ClusterReport;
 use crate::placement::record::PlacementRecord;
-use kvorum_member::cluster_map;
+use kvorum_context::cluster_map;
 use kvorum_placement::{ClusterView, OperatorState};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{NodeId, NodeRecord, Operation, Result};

@@ -1,0 +1,59 @@
+//! The parts of a member that transactions use.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio_util::task::TaskTracker;
+
+use super::constraints::WriteChecks;
+use super::driver::TxnDriverHandle;
+use kvorum_context::NodeContext;
+use kvorum_context::disk_space::DiskSpace;
+use kvorum_memory::MemoryLimit;
+use kvorum_types::TxnId;
+
+/// How long a stopping node waits for its coordinators. It covers the three commands of a deferred cleanup.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node as the coordinator of transactions, and as the leader of their shards.
+pub struct TxnHost {
+    pub(super) context: Arc<NodeContext>,
+    pub(super) disk: Arc<DiskSpace>,
+    pub(super) memory: Arc<MemoryLimit>,
+    pub write_checks: WriteChecks,
+    pub(super) driver: TxnDriverHandle,
+    /// Each running coordinator holds a token of this tracker.
+    pub(super) coordinators: TaskTracker,
+    /// The commits that this node coordinates, and whose transfer may take longer than their locks live. Recovery leaves
+    /// them alone.
+    pub(super) large_commits: Mutex<BTreeSet<TxnId>>,
+}
+
+impl TxnHost {
+    pub fn new(context: Arc<NodeContext>, disk: Arc<DiskSpace>, memory: Arc<MemoryLimit>) -> Self {
+        Self {
+            context,
+            disk,
+            memory,
+            write_checks: WriteChecks::default(),
+            driver: TxnDriverHandle::default(),
+            coordinators: TaskTracker::new(),
+            large_commits: Mutex::default(),
+        }
+    }
+
+    /// Gives the running coordinators some time to finish before the node stops. Otherwise, their locks would stay until
+    /// they expire.
+    pub async fn drain(&self) {
+        self.coordinators.close();
+        let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await;
+        if drained.is_err() {
+            tracing::info!(
+                count = self.coordinators.len(),
+                "leaving unfinished transactions to recovery"
+            );
+        }
+    }
+}
