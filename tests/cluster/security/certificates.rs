@@ -174,7 +174,7 @@ async fn clients_learn_why_they_cannot_connect() {
     }
 }
 
-/// Replaces the CA and all certificates, in the steps that docs/guides/the runbook certificate-expiring.md describes.
+/// Replaces the CA and all certificates, in the steps that docs/runbooks/certificate-expiring.md describes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn certificates_and_the_ca_rotate_under_load_without_a_failed_request() {
