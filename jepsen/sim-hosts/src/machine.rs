@@ -237,10 +237,6 @@ impl Machine {
         self.with(|state| state.disk.set_behavior(behavior));
     }
 
-    pub fn disk_used_bytes(self) -> u64 {
-        self.with(|state| state.disk.used_bytes())
-    }
-
     pub fn copy_disk(self) -> DiskImage {
         self.with(|state| state.disk.image())
     }
@@ -253,18 +249,9 @@ impl Machine {
         self.restore_disk(&DiskImage::default());
     }
 
-    /// Flips a bit in the Raft log. Returns `false` if there is no log.
-    pub fn corrupt_log(self) -> bool {
-        self.corrupt("log")
-    }
-
     /// Makes a durable row unreadable. Returns `false` if there is none.
     pub fn corrupt_rows(self) -> bool {
-        self.corrupt("store")
-    }
-
-    fn corrupt(self, directory: &str) -> bool {
-        let directory = Path::new(DATA_DIR).join(directory);
+        let directory = Path::new(DATA_DIR).join("store");
         self.with(|state| {
             let mut inodes = state
                 .disk

@@ -6,14 +6,14 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use futures::future::BoxFuture;
-use kvorum::client::{PutResult, ScanOptions};
+use kvorum::client::PutResult;
 use kvorum::types::KeyRange;
 use kvorum::{Client, Error};
 use kvorum_types::codec::keyspace::user_key;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::outcome::{RequestResult, number};
+use super::outcome::{RequestResult, all_rows, number, text, unsupported};
 use super::{
     RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key,
 };
@@ -231,7 +231,7 @@ async fn write_one(client: &Client, step: &MicroOp) -> RequestResult {
             };
             Ok((done, Some(deleted.commit_ts.0)))
         }
-        MicroOp::Append { .. } | MicroOp::Read { .. } => Err(unknown(step)),
+        MicroOp::Append { .. } | MicroOp::Read { .. } => Err(unsupported(step)),
     }
 }
 
@@ -254,7 +254,7 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
                     txn.delete_range(KeyRange::single(key.clone().into()))?
                 }
                 MicroOp::Delete { key } => txn.delete(key)?,
-                MicroOp::Append { .. } | MicroOp::Read { .. } => return Err(unknown(step)),
+                MicroOp::Append { .. } | MicroOp::Read { .. } => return Err(unsupported(step)),
             }
         }
         Ok(())
@@ -265,19 +265,9 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
     ))
 }
 
-fn unknown(step: &MicroOp) -> Error {
-    Error::invalid(format!(
-        "operation {step:?} is not supported by this workload"
-    ))
-}
-
 /// Reads all rows at a new timestamp.
 async fn read(client: &Client) -> RequestResult {
-    let at = client.timestamp().await?;
-    let rows = client
-        .scan(ScanOptions::all().at(at))
-        .collect_rows()
-        .await?;
+    let (rows, at) = all_rows(client).await?;
     let row = |row: kvorum::client::Row| Ok((text(&row.key), parse_value(&row.record.value)?));
     let rows = rows.into_iter().map(row).collect::<Result<_, Error>>()?;
     Ok((OpValue::Map(rows), Some(at.0)))
@@ -313,10 +303,6 @@ fn parse_value(bytes: &[u8]) -> Result<i64, Error> {
         )));
     }
     number(value)
-}
-
-fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
 }
 
 #[cfg(test)]

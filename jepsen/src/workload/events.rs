@@ -4,6 +4,7 @@ use kvorum::Error;
 use kvorum::client::{BeforeImage, Change, ChangeEvent};
 
 use super::Workload;
+use super::outcome::text;
 use crate::history::{RecordedChange, RecordedEvent};
 
 /// Converts a changelog event.
@@ -49,8 +50,4 @@ fn recorded_change(workload: &dyn Workload, change: &Change) -> Result<RecordedC
         value,
         before,
     })
-}
-
-fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
 }

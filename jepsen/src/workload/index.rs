@@ -21,7 +21,7 @@ use rand::rngs::SmallRng;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
-use super::outcome::RequestResult;
+use super::outcome::{RequestResult, all_rows, text, unsupported};
 use super::{
     RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key,
 };
@@ -350,7 +350,7 @@ async fn write_one(client: &Client, step: &MicroOp) -> RequestResult {
             };
             Ok((done, Some(deleted.commit_ts.0)))
         }
-        other => Err(unknown(other)),
+        other => Err(unsupported(other)),
     }
 }
 
@@ -360,7 +360,7 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
             match step {
                 MicroOp::Write { key, value } => txn.put(key, format_row(*value))?,
                 MicroOp::Delete { key } => txn.delete(key)?,
-                other => return Err(unknown(other)),
+                other => return Err(unsupported(other)),
             }
         }
         Ok(())
@@ -371,19 +371,9 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
     ))
 }
 
-fn unknown(step: &MicroOp) -> Error {
-    Error::invalid(format!(
-        "operation {step:?} is not supported by this workload"
-    ))
-}
-
 /// Reads all rows at a new timestamp.
 async fn read(client: &Client) -> RequestResult {
-    let at = client.timestamp().await?;
-    let rows = client
-        .scan(ScanOptions::all().at(at))
-        .collect_rows()
-        .await?;
+    let (rows, at) = all_rows(client).await?;
     Ok((OpValue::Map(values(&rows)?), Some(at.0)))
 }
 
@@ -428,10 +418,6 @@ fn parse_row(bytes: &[u8]) -> Result<i64, Error> {
                 String::from_utf8_lossy(bytes)
             ))
         })
-}
-
-fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
 }
 
 fn hex(bytes: &[u8]) -> String {

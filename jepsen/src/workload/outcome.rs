@@ -1,10 +1,10 @@
 //! The outcomes of requests, and their derivation from the store's responses.
 
-use kvorum::client::{Record, Timestamp};
+use kvorum::client::{Record, Row, ScanOptions, Timestamp};
 use kvorum::{Client, Error, ErrorKind};
 
 use super::WorkloadRequest;
-use crate::history::{Op, OpType, OpValue};
+use crate::history::{MicroOp, Op, OpType, OpValue};
 
 /// The value that a request returned and its commit or snapshot timestamp, or the store's error.
 pub type RequestResult = Result<(OpValue, Option<u64>), Error>;
@@ -103,6 +103,23 @@ impl RequestOutcome {
             } => OpType::Info,
         }
     }
+}
+
+/// Reads all rows at a new timestamp.
+pub async fn all_rows(client: &Client) -> Result<(Vec<Row>, Timestamp), Error> {
+    let at = client.timestamp().await?;
+    let scan = client.scan(ScanOptions::all().at(at));
+    Ok((scan.collect_rows().await?, at))
+}
+
+pub fn unsupported(step: &MicroOp) -> Error {
+    Error::invalid(format!(
+        "operation {step:?} is not supported by this workload"
+    ))
+}
+
+pub fn text(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
 }
 
 /// Parses a number that is stored as text.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{
-    Freshness, IndexKind, IndexSpec, MissingFieldPolicy, QueryItem, Record, ScanOptions, Txn, field,
+    Freshness, IndexKind, IndexSpec, MissingFieldPolicy, QueryItem, Record, Txn, field,
 };
 use kvorum::{Client, Error};
 use kvorum_types::codec::keyspace;
@@ -18,7 +18,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::json;
 
-use super::outcome::{RequestResult, number};
+use super::outcome::{RequestResult, all_rows, number, text};
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
 use crate::check::tenants::{BOUNDS, REFUSED, SEQUENCE};
 use crate::history::{Function, MicroOp, OpValue, QueryArgs};
@@ -280,11 +280,7 @@ async fn read(client: &Client, steps: &[MicroOp]) -> RequestResult {
 
 /// Returns the commit timestamps of all rows, without the counters.
 async fn scan(client: &Client) -> RequestResult {
-    let at = client.timestamp().await?;
-    let rows = client
-        .scan(ScanOptions::all().at(at))
-        .collect_rows()
-        .await?;
+    let (rows, at) = all_rows(client).await?;
     let timestamps = rows
         .iter()
         .filter(|row| number(&row.record.value).is_err())
@@ -301,8 +297,4 @@ fn indexed_row(item: &QueryItem) -> Result<(String, i64), Error> {
             "index {INDEX} returned {item:?}, which is not a row with a timestamp"
         ))
     })
-}
-
-fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{Activation, Batch, Expect, Expiry, IndexKind, IndexSpec, ScanOptions, Txn};
+use kvorum::client::{Activation, Batch, Expect, Expiry, IndexKind, IndexSpec, Txn};
 use kvorum::{Client, Error};
 use kvorum_protocol::v1;
 use kvorum_types::codec::keyspace;
@@ -13,7 +13,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::{Value as Json, json};
 
-use super::outcome::RequestResult;
+use super::outcome::{RequestResult, all_rows};
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
 use crate::check::unique::{ADDRESSES, REJECTED, address, addresses, is_active, ttl_ms};
 use crate::history::{Function, MicroOp, OpValue};
@@ -215,11 +215,7 @@ async fn lookup(client: &Client, address: &str) -> RequestResult {
 }
 
 async fn read(client: &Client) -> RequestResult {
-    let at = client.timestamp().await?;
-    let rows = client
-        .scan(ScanOptions::all().at(at))
-        .collect_rows()
-        .await?;
+    let (rows, at) = all_rows(client).await?;
     let numbers = rows.iter().map(|found| {
         Ok((
             String::from_utf8_lossy(&found.key).into_owned(),

@@ -92,9 +92,9 @@ impl Checker for BankChecker {
         }
         findings.require_successes(history);
         findings.require("a successful read", reads.len() as u64, self.options.min_ok);
-        findings.require(
+        findings.require_ok(
             "a successful transfer",
-            findings.count(OpType::Ok, Function::Transfer),
+            Function::Transfer,
             self.options.min_ok,
         );
         findings.finish()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::bounds::{Addition, SumBounds};
 use super::result::Findings;
 use super::{CheckOptions, CheckResult, Checker, show};
-use crate::history::{ClientCall, Function, History, OpType, OpValue};
+use crate::history::{ClientCall, Function, History, OpValue};
 
 const OUT_OF_BOUNDS: &str = "out-of-bounds";
 const NON_MONOTONIC: &str = "non-monotonic";
@@ -44,16 +44,8 @@ impl Checker for CounterChecker {
             check_counter(calls, &mut findings);
         }
         findings.require_successes(history);
-        findings.require(
-            "a successful read",
-            findings.count(OpType::Ok, Function::Read),
-            self.options.min_ok,
-        );
-        findings.require(
-            "a successful add",
-            findings.count(OpType::Ok, Function::Add),
-            self.options.min_ok,
-        );
+        findings.require_ok("a successful read", Function::Read, self.options.min_ok);
+        findings.require_ok("a successful add", Function::Add, self.options.min_ok);
         findings.finish()
     }
 }

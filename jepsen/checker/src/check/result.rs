@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{ClientCall, History, OpType};
+use crate::history::{ClientCall, Function, History, OpType};
 
 /// At most this many anomalies with the same name are explained. Further anomalies with this name are only
 /// counted.
@@ -197,6 +197,11 @@ impl Findings {
         }
     }
 
+    /// Like [`require`](Self::require), for the successful operations with the function `f`.
+    pub(crate) fn require_ok(&mut self, what: &str, f: Function, min_count: u64) {
+        self.require(what, self.count(OpType::Ok, f), min_count);
+    }
+
     /// Adds a caveat if less than one percent of the operations succeeded.
     pub(crate) fn require_successes(&mut self, history: &History) {
         let all = history.calls().len();
@@ -211,7 +216,7 @@ impl Findings {
     }
 
     /// Returns the number of operations with this function and outcome.
-    pub(crate) fn count(&self, outcome: OpType, f: crate::history::Function) -> u64 {
+    pub(crate) fn count(&self, outcome: OpType, f: Function) -> u64 {
         self.stats
             .get(&format!("{} {f}", outcome.name()))
             .copied()

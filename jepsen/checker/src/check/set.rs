@@ -56,16 +56,8 @@ impl Checker for SetChecker {
             check_set(calls, &mut findings);
         }
         findings.require_successes(history);
-        findings.require(
-            "a successful read",
-            findings.count(OpType::Ok, Function::Read),
-            self.options.min_ok,
-        );
-        findings.require(
-            "a successful add",
-            findings.count(OpType::Ok, Function::Add),
-            self.options.min_ok,
-        );
+        findings.require_ok("a successful read", Function::Read, self.options.min_ok);
+        findings.require_ok("a successful add", Function::Add, self.options.min_ok);
         findings.finish()
     }
 }

@@ -231,11 +231,7 @@ impl Checker for UniqueChecker {
         findings.add("rejected duplicates", rejections);
         findings.add("lookups", lookups);
         findings.require_successes(history);
-        findings.require(
-            "a successful read",
-            findings.count(OpType::Ok, Function::Read),
-            self.0.min_ok,
-        );
+        findings.require_ok("a successful read", Function::Read, self.0.min_ok);
         findings.require("a successful write", acknowledged as u64, self.0.min_ok);
         findings.require("a rejected duplicate", rejections, self.0.min_ok);
         findings.require("a successful lookup", lookups, self.0.min_ok);

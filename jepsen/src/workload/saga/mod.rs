@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{SagaStart, ScanOptions};
+use kvorum::client::SagaStart;
 use kvorum::{Client, Error, ErrorKind};
 use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_protocol::v1::{SagaFilter, SagaHistoryEntry};
@@ -24,7 +24,7 @@ use rand::rngs::SmallRng;
 pub use definitions::definition;
 pub use workers::SagaWorkers;
 
-use super::outcome::{RequestResult, number};
+use super::outcome::{RequestResult, all_rows, number};
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
 use crate::check::saga::{CHILD, SAGA_TEMPLATES, row_key, template};
 use crate::history::saga::{SagaHistoryLine, SagaSnapshot, SagaValue, StartArgs};
@@ -283,11 +283,7 @@ async fn list(client: &Client) -> RequestResult {
 
 /// Reads all rows at a new timestamp. Removes the prefixes that [`bucket_key`] has added to the keys.
 async fn read(client: &Client) -> RequestResult {
-    let at = client.timestamp().await?;
-    let rows = client
-        .scan(ScanOptions::all().at(at))
-        .collect_rows()
-        .await?;
+    let (rows, at) = all_rows(client).await?;
     let row = |row: kvorum::client::Row| {
         let key = String::from_utf8_lossy(&row.key).into_owned();
         let plain = key.split_once('/').map(|(_, plain)| plain.to_owned());

@@ -90,7 +90,7 @@ impl Checker for EtcdChecker {
             ("a successful watch", Function::Consume),
             ("a successful lock", Function::Lock),
         ] {
-            findings.require(what, findings.count(OpType::Ok, f), 1);
+            findings.require_ok(what, f, 1);
         }
         findings.finish()
     }

@@ -109,26 +109,14 @@ pub(super) fn check_calls<'a>(
     }
     findings.stat("keys", keys.len());
     findings.stat("states", states);
-    findings.require(
-        "a successful read",
-        findings.count(OpType::Ok, Function::Read),
-        options.min_ok,
-    );
-    findings.require(
-        "a successful write",
-        findings.count(OpType::Ok, Function::Write),
-        options.min_ok,
-    );
+    findings.require_ok("a successful read", Function::Read, options.min_ok);
+    findings.require_ok("a successful write", Function::Write, options.min_ok);
     if keys
         .values()
         .flatten()
         .any(|call| call.f() == Function::Cas)
     {
-        findings.require(
-            "a successful compare-and-swap",
-            findings.count(OpType::Ok, Function::Cas),
-            1,
-        );
+        findings.require_ok("a successful compare-and-swap", Function::Cas, 1);
     }
 }
 

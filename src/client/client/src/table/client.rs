@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::{decode, decode_found, encode};
+use super::schema::{decode, decode_all, encode};
 use super::update::{self, UpdatedValue};
 use crate::{
     Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions,
@@ -49,22 +49,18 @@ pub struct TypedRecord<V> {
 }
 
 impl<V: DeserializeOwned> TypedRecord<V> {
-    pub(super) fn decode(key: &[u8], record: &Record) -> Result<Self> {
-        let Record {
-            commit_ts,
-            create_ts,
-            version,
-            expiry,
-            ..
-        } = *record;
-        Ok(Self {
-            value: decode(key, record)?,
-            commit_ts,
-            create_ts,
-            version,
+    pub(super) fn decode(key: &[u8], record: Option<Record>) -> Result<Option<Self>> {
+        let Some(record) = record else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            value: decode(key, &record)?,
+            commit_ts: record.commit_ts,
+            create_ts: record.create_ts,
+            version: record.version,
             lease: record.lease_id(),
-            expiry,
-        })
+            expiry: record.expiry,
+        }))
     }
 }
 
@@ -89,20 +85,13 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         let Some(row) = self.client.lookup(index, value).await? else {
             return Ok(None);
         };
-        Ok(Some((
-            self.table.decode_key(&row.key)?,
-            decode(&row.key, &row.record)?,
-        )))
+        self.table.decode_row(&row).map(Some)
     }
 
     /// Reads a value with its version.
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);
-        self.client
-            .get(&key)
-            .await?
-            .map(|record| TypedRecord::decode(&key, &record))
-            .transpose()
+        TypedRecord::decode(&key, self.client.get(&key).await?)
     }
 
     /// Reads several values at one timestamp, like [`Client::get_many`]. The list of keys may be empty.
@@ -115,10 +104,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
             return Ok(Vec::new());
         }
         let records = self.client.get_many(&keys).await?.records;
-        keys.iter()
-            .zip(records)
-            .map(|(key, record)| decode_found(key, record))
-            .collect()
+        decode_all(&keys, records)
     }
 
     /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`Client::scan`].

@@ -157,3 +157,11 @@ pub(super) fn decode_found<V: DeserializeOwned>(
 ) -> Result<Option<V>> {
     record.map(|record| decode(key, &record)).transpose()
 }
+
+pub(super) fn decode_all<V: DeserializeOwned>(
+    keys: &[Bytes],
+    records: Vec<Option<Record>>,
+) -> Result<Vec<Option<V>>> {
+    let rows = keys.iter().zip(records);
+    rows.map(|(key, found)| decode_found(key, found)).collect()
+}

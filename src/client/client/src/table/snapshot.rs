@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use super::client::TypedRecord;
 use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::decode_found;
+use super::schema::decode_all;
 use crate::{ScanOptions, TxnSnapshot};
 use kvorum_types::Result;
 use kvorum_types::tuple::{AsKey, TupleKey};
@@ -42,10 +42,7 @@ impl<K: TupleKey, V: DeserializeOwned> TableSnapshot<K, V> {
     /// Reads a value with its version, like [`TxnSnapshot::get`].
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);
-        let record = self.snapshot.get(&key).await?;
-        record
-            .map(|record| TypedRecord::decode(&key, &record))
-            .transpose()
+        TypedRecord::decode(&key, self.snapshot.get(&key).await?)
     }
 
     /// Reads several values, and returns them in the order of the keys.
@@ -58,10 +55,7 @@ impl<K: TupleKey, V: DeserializeOwned> TableSnapshot<K, V> {
             return Ok(Vec::new());
         }
         let records = self.snapshot.get_many(&keys).await?;
-        keys.iter()
-            .zip(records)
-            .map(|(key, record)| decode_found(key, record))
-            .collect()
+        decode_all(&keys, records)
     }
 
     /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`TxnSnapshot::scan`].

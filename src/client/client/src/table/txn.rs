@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::client::TypedRecord;
 use super::prefixed::PrefixedTable;
 use super::scan::TableScan;
-use super::schema::{decode_found, encode};
+use super::schema::{decode_all, decode_found, encode};
 use super::update::{self, UpdatedValue};
 use crate::{Expiry, LeaseId, ScanOptions, Txn};
 use kvorum_types::Result;
@@ -55,11 +55,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     /// Reads a value with its version, like [`Txn::get`].
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);
-        self.txn
-            .get(&key)
-            .await?
-            .map(|record| TypedRecord::decode(&key, &record))
-            .transpose()
+        TypedRecord::decode(&key, self.txn.get(&key).await?)
     }
 
     /// Locks a row and reads its value, like [`Txn::get_for_update`].
@@ -78,10 +74,7 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
             return Ok(Vec::new());
         }
         let records = self.txn.get_many(&keys).await?;
-        keys.iter()
-            .zip(records)
-            .map(|(key, record)| decode_found(key, record))
-            .collect()
+        decode_all(&keys, records)
     }
 
     /// Scans the rows that the table's `all`, `prefix` or `range` selects, like [`Txn::scan`].
