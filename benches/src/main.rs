@@ -15,6 +15,7 @@ mod loads;
 mod metrics;
 mod options;
 mod pauses;
+mod procfs;
 mod replicated_postgres;
 mod report;
 mod schedule;

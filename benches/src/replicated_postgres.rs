@@ -5,7 +5,8 @@ use std::time::Duration;
 use kvorum_launcher::Postgres;
 
 use crate::Result;
-use crate::servers::{cpu_time_with_children, wait_for};
+use crate::procfs::cpu_time_with_children;
+use crate::servers::wait_for;
 
 const STANDBYS: usize = 2;
 

@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 use crate::costs::Costs;
 use crate::load::{self, BenchOperation, Load, Measurement};
 use crate::options::BenchOptions;
+use crate::procfs::own_cpu_time;
 use crate::sections::overview::OverviewTable;
 use crate::sections::wide::WideTable;
-use crate::servers::{Servers, own_cpu_time};
+use crate::servers::Servers;
 use crate::system::{ReadTarget, System};
 use crate::{KEYS, Result, VALUE_BYTES, pauses};
 

@@ -1,10 +1,9 @@
-//! The server processes of kvorum and etcd, their CPU time and their memory usage.
+//! The server processes of kvorum and etcd.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::data::sample_keys;
+use crate::procfs::{cpu_time, read_status};
 use crate::sockets::owns_port;
 use crate::{KEYS, Result};
 
@@ -475,9 +475,7 @@ impl Servers {
 
     /// Returns the CPU time of each server.
     pub fn cpu_times(&self) -> Result<Vec<Duration>> {
-        self.pids()
-            .map(|pid| cpu_time(&pid.to_string(), UTIME..CUTIME))
-            .collect()
+        self.pids().map(cpu_time).collect()
     }
 
     /// Returns the largest amount of resident memory that any server has used since its start, in KiB.
@@ -541,62 +539,6 @@ pub fn etcd_version(program: &Path) -> Result<String> {
         .next()
         .unwrap_or("etcd")
         .to_owned())
-}
-
-/// Positions in /proc/PID/stat, counted from the field after the process name. The fields `utime` and `stime`
-/// contain the CPU time of the process. The next two fields, `cutime` and `cstime`, contain the CPU time of
-/// its exited child processes.
-const UTIME: usize = 11;
-const CUTIME: usize = 13;
-
-/// Returns the CPU time of this process and of its exited child processes, such as `kvorum import`.
-pub fn own_cpu_time() -> Result<Duration> {
-    cpu_time("self", UTIME..CUTIME + 2)
-}
-
-/// Returns the CPU time of a process and of its children, including those that have exited.
-pub fn cpu_time_with_children(pid: u32) -> Result<Duration> {
-    let mut total = cpu_time(&pid.to_string(), UTIME..CUTIME + 2)?;
-    for entry in fs::read_dir("/proc")? {
-        let Ok(other) = entry?.file_name().to_string_lossy().parse::<u32>() else {
-            continue;
-        };
-        // A process can exit at any moment. Its parent then counts its time.
-        if read_status(other, "PPid:").is_ok_and(|parent| parent == u64::from(pid)) {
-            total += cpu_time(&other.to_string(), UTIME..CUTIME).unwrap_or_default();
-        }
-    }
-    Ok(total)
-}
-
-fn cpu_time(pid: &str, fields: Range<usize>) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))
-        .map_err(|error| format!("process {pid} has exited: {error}"))?;
-    // The second field is the name in parentheses, which may contain spaces.
-    let after_name = stat.rsplit_once(')').ok_or("/proc/PID/stat has no name")?.1;
-    if after_name.starts_with(" Z") {
-        return Err(format!("process {pid} has exited").into());
-    }
-    let times: Vec<&str> = after_name
-        .split_whitespace()
-        .skip(fields.start)
-        .take(fields.len())
-        .collect();
-    let ticks = times
-        .iter()
-        .map(|ticks| ticks.parse::<u64>())
-        .sum::<Result<u64, _>>()?;
-    Ok(Duration::from_secs_f64(
-        ticks as f64 / rustix::param::clock_ticks_per_second() as f64,
-    ))
-}
-
-/// Returns a number from /proc/PID/status. Amounts of memory are in KiB.
-fn read_status(pid: u32, name: &str) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let line = line.ok_or_else(|| format!("/proc/{pid}/status has no line {name}"))?;
-    Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 
 /// Repeats `poll` until it returns a value or an error.

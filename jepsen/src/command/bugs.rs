@@ -10,9 +10,8 @@ use kvorum_jepsen::hosts::{Capabilities, HarnessError, Result};
 use kvorum_jepsen::run::TestRun;
 use kvorum_jepsen::run::bugs::{ATTEMPTS, BUG_CASES, BugCase, CONTROLS, NO_BUG};
 
-use super::{
-    Args, BUG_VARIABLE, ResultFormat, directory, execute, label, names_of_anomalies, plan, print,
-};
+use super::output::{label, names_of_anomalies, print};
+use super::{Args, BUG_VARIABLE, ResultFormat, directory, execute, plan};
 
 /// Performs the control runs, then searches for each bug. Returns exit code 0 if all control runs are valid
 /// and all bugs are found, and 1 otherwise.

@@ -2,6 +2,7 @@
 
 mod bugs;
 mod existing;
+mod output;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,18 +10,17 @@ use std::time::{Duration, SystemTime};
 
 use anstream::{eprintln, println};
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
-use comfy_table::{Table, presets};
 use kvorum_jepsen::check::Validity;
 use kvorum_jepsen::hosts::{self, Capabilities, HarnessError, IoContext, Result};
 use kvorum_jepsen::nemesis::{self, Nemesis};
 use kvorum_jepsen::report::{Parameters, RunResults};
-use kvorum_jepsen::run::bugs::BUG_CASES;
 use kvorum_jepsen::run::{self, RunProgress, TestRun, swarm};
 use kvorum_jepsen::workload::{KeySpread, WorkloadKind, WorkloadReadLevel};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use existing::ExistingArgs;
+use output::{print, print_list, table};
 
 /// Test the correctness of kvorum under faults
 ///
@@ -373,12 +373,6 @@ fn worst(codes: &[u8]) -> u8 {
     }
 }
 
-fn names_of_anomalies(results: &RunResults) -> String {
-    let names: std::collections::BTreeSet<&str> =
-        results.anomalies().map(|one| one.name.as_str()).collect();
-    names.into_iter().collect::<Vec<_>>().join(", ")
-}
-
 async fn execute(run: &TestRun) -> Result<RunResults> {
     let progress = RunProgress::new(run.parameters.workload.name());
     let outcome = run.execute(&progress).await;
@@ -497,128 +491,6 @@ fn pair(text: &str) -> std::result::Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
     pair.map(|(name, value)| (name.to_owned(), value.to_owned()))
         .ok_or_else(|| format!("expected NAME=VALUE, got {text:?}"))
-}
-
-fn print_list(capabilities: &Capabilities, nodes: usize) {
-    println!("Workloads:");
-    for kind in WorkloadKind::ALL {
-        println!("  {:<12} {}", kind.name(), kind.about());
-    }
-    println!("\nNemeses:");
-    for kind in Nemesis::ALL {
-        println!("  {:<21} {}", kind.name(), kind.about());
-        if let Some(why) = kind.missing(capabilities, nodes) {
-            println!("  {:<21} unavailable: {why}", "");
-        }
-    }
-    println!("\nGroups of nemeses:");
-    for (group, about) in nemesis::GROUPS {
-        println!("  {group:<21} {about}");
-    }
-    println!("\nInjected bugs (--bugs):");
-    for case in BUG_CASES {
-        let limit = if case.needs_simulation {
-            "; only in the simulation"
-        } else {
-            ""
-        };
-        println!(
-            "  {:<29} {} ({}, {}{limit})",
-            case.bug, case.about, case.workload, case.nemeses
-        );
-    }
-    println!(
-        "\nRead levels: {}",
-        WorkloadReadLevel::ALL
-            .map(WorkloadReadLevel::name)
-            .join(", ")
-    );
-}
-
-fn print(results: &RunResults, directory: &Path, output: ResultFormat) {
-    if output == ResultFormat::Json {
-        // Write errors are ignored, because the results are also in `results.json`.
-        let _ = serde_json::to_writer(std::io::stdout(), results);
-        println!();
-        return;
-    }
-    let parameters = &results.parameters;
-    let total = results.total();
-    let nodes = if parameters.existing.is_some() {
-        "endpoints"
-    } else {
-        "nodes"
-    };
-    println!(
-        "{}: {} (seed {}, {} s, {} {nodes}): {} operations ok, {} failed, {} unknown; {}; {}",
-        parameters.workload,
-        label(results.valid),
-        parameters.seed,
-        parameters.seconds,
-        parameters.nodes,
-        total.ok,
-        total.fail,
-        total.info,
-        results.count_faults(),
-        directory.join("report.html").display()
-    );
-    for anomaly in results.anomalies().take(10) {
-        println!(
-            "  {}: {}",
-            anomaly.name,
-            anomaly.explanation.replace('\n', "\n    ")
-        );
-    }
-    let checker_notes: &[_] = if results.valid == Validity::Valid {
-        &[]
-    } else {
-        &results.verdict.notes
-    };
-    for note in results
-        .caveats
-        .iter()
-        .chain(checker_notes)
-        .chain(&results.notes)
-    {
-        println!("  note: {note}");
-    }
-}
-
-fn label(valid: Validity) -> &'static str {
-    match valid {
-        Validity::Valid => "valid",
-        Validity::Invalid => "INVALID",
-        Validity::Unknown => "unknown",
-    }
-}
-
-fn table(done: &[RunResults]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::UTF8_HORIZONTAL_ONLY);
-    table.set_header([
-        "workload",
-        "verdict",
-        "seed",
-        "ok",
-        "failed",
-        "unknown",
-        "faults",
-        "anomalies",
-    ]);
-    for results in done {
-        let total = results.total();
-        table.add_row([
-            results.parameters.workload.name().to_owned(),
-            label(results.valid).to_owned(),
-            results.parameters.seed.to_string(),
-            total.ok.to_string(),
-            total.fail.to_string(),
-            total.info.to_string(),
-            results.count_faults(),
-            names_of_anomalies(results),
-        ]);
-    }
-    table
 }
 
 #[cfg(test)]

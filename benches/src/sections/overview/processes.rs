@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 
 use crate::Result;
 use crate::load::histogram;
+use crate::procfs::own_cpu_time;
 use crate::report::median;
-use crate::servers::own_cpu_time;
 
 /// What one process has measured.
 #[derive(Serialize, Deserialize)]

@@ -13,7 +13,8 @@ use super::row::Row;
 use super::small_client::{SmallClient, SmallLoad};
 use crate::Result;
 use crate::options::BenchOptions;
-use crate::servers::{ServerSetup, Servers, own_cpu_time};
+use crate::procfs::own_cpu_time;
+use crate::servers::{ServerSetup, Servers};
 
 pub const MEMORY_MIB: u32 = 512;
 /// The default keeps fewer changes than the longest row reads.

@@ -26,6 +26,7 @@ mod reference;
 mod registered;
 mod saga;
 mod serve;
+mod signals;
 mod sink;
 mod txn;
 mod version;
@@ -94,7 +95,7 @@ struct Cli {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Run a node.
-    Serve(Box<serve::Args>),
+    Serve(Box<serve::options::Args>),
     /// Bootstrap a cluster, add and remove nodes, or run a local cluster for development.
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -206,7 +207,7 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
     let context = cli.context.validate()?;
     let serves = matches!(cli.command, Command::Serve(_));
     if let Command::Serve(args) = &cli.command {
-        serve::allocator::restart_with_settings(serve::memory_mib(args));
+        serve::allocator::restart_with_settings(serve::options::memory_mib(args));
     }
 
     let runtime = build_runtime(serves)?;

@@ -12,8 +12,8 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
+use super::pages::page_from_proto;
 use super::shard_request::ShardRequest;
-use super::subscriber::page_from_proto;
 use crate::Client;
 use kvorum_changelog::ChangelogPage;
 use kvorum_pacing::Backoff;

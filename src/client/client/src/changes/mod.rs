@@ -5,6 +5,7 @@
 
 mod consumer;
 mod long_polls;
+mod pages;
 mod parts;
 mod shard_request;
 mod subscriber;

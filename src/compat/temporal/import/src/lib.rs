@@ -25,6 +25,7 @@ mod skipped;
 mod schedules;
 
 mod deployments;
+mod settings;
 
 mod namespace;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::location::{LocationArgs, ParallelArgs};
 use super::show;
-use crate::serve::stop_on_signals;
+use crate::signals::stop_on_signals;
 use kvorum_backup_tool::{BackupKind, BackupLocation, ScheduleOptions};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::CliError;

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::cert;
 use crate::cluster::init;
 use crate::cluster::supervise::{NodeEntry, NodeProcess};
-use crate::serve;
+use crate::signals;
 use kvorum_access::ROOT_USER;
 use kvorum_client::TlsFiles;
 use kvorum_command::context::CliContext;
@@ -126,7 +126,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let path = dir.join("cluster.json");
     let existing = ClusterFile::read(&path)?;
     private::tighten(&dir, is_of_cluster);
-    let stop = serve::stop_on_signals()?;
+    let stop = signals::stop_on_signals()?;
 
     // The command connects as root if the cluster uses TLS.
     if args.tls {

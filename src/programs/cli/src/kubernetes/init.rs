@@ -10,7 +10,7 @@ use serde_json::json;
 use super::api::KubernetesApi;
 use crate::admin;
 use crate::cluster::init;
-use crate::serve::stop_on_signals;
+use crate::signals::stop_on_signals;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_pacing::Backoff;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::{input, serve};
+use crate::{input, signals};
 use kvorum_client::sink::{ClusterTarget, Difference, SinkBuilder, Target};
 use kvorum_client::{Client, Credentials, SubscribeOptions};
 use kvorum_command::context::CliContext;
@@ -173,7 +173,7 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     // Run until the sink fails, until a signal arrives, or with --once, until it has reached `started`.
     let ranges = args.sink.ranges(context.hex)?;
     let started = client.timestamp().await?;
-    let stop = serve::stop_on_signals()?;
+    let stop = signals::stop_on_signals()?;
     let sink = builder.takeover_after(args.takeover_after).start()?;
     // A signal is the normal way to end a continuous sink. With --once, it means that the sink was interrupted before it
     // had copied everything, so the exit code is 1.

@@ -10,6 +10,7 @@
 
 pub mod consumer;
 mod exec;
+mod manual_acks;
 mod print;
 
 use std::ffi::OsString;
@@ -24,8 +25,7 @@ use tokio::net::unix::pipe;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::watch::consumer::AckToken;
-use crate::{input, serve};
+use crate::{input, signals};
 use exec::Exec;
 use kvorum_client::{
     ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Oversized, Since,
@@ -38,6 +38,7 @@ use kvorum_command::output::BufferedOutput;
 use kvorum_protocol::convert;
 use kvorum_sinks::Envelope;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, limits};
+use manual_acks::ManualAcks;
 use print::{AckTokens, Printer};
 
 const EXAMPLES: &str = "\
@@ -222,7 +223,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(until) = args.until {
         changes.request_progress(until);
     }
-    let stop = serve::stop_on_signals()?;
+    let stop = signals::stop_on_signals()?;
     let exec = args.exec.as_deref();
     let source_name = args.consumer.as_deref().unwrap_or("kvorum");
     let envelope = args
@@ -338,92 +339,6 @@ enum DeliveryMode<'a> {
     Print,
     /// `--ack manual`: prints the events with tokens, with which the user acknowledges them.
     PrintWithTokens(Box<ManualAcks>),
-}
-
-/// Tracks which stored positions mean that the user has acknowledged all printed events.
-struct ManualAcks {
-    epoch: u64,
-    caught_up: CaughtUpPosition,
-}
-
-/// The position that the cluster stores once the user has acknowledged all printed events.
-enum CaughtUpPosition {
-    /// The cursor of the last printed event, or the consumer's initial position.
-    At(Cursor),
-    /// An idle advance was requested after the last printed event. It may have failed, so the cluster stores either
-    /// of these positions.
-    Advancing { from: Cursor, to: Cursor },
-}
-
-impl ManualAcks {
-    fn new(consumer: &Consumer) -> Self {
-        Self {
-            epoch: consumer.epoch(),
-            caught_up: CaughtUpPosition::At(consumer.cursor()),
-        }
-    }
-
-    /// Returns the tokens to print with the event at `cursor`.
-    ///
-    /// A transaction has one line for each change, and must not be acknowledged until all of them are handled. So only
-    /// its last line has the token `after`. The other lines have `before`, which acknowledges only the earlier events.
-    fn tokens(&self, cursor: &Cursor) -> AckTokens {
-        let previous = match &self.caught_up {
-            CaughtUpPosition::At(position) => position,
-            CaughtUpPosition::Advancing { to, .. } => to,
-        };
-        let token = |cursor: &Cursor| AckToken {
-            epoch: Some(self.epoch),
-            cursor: cursor.clone(),
-        };
-        AckTokens {
-            before: token(previous),
-            after: token(cursor),
-        }
-    }
-
-    fn record_printed(&mut self, cursor: Cursor) {
-        self.caught_up = CaughtUpPosition::At(cursor);
-    }
-
-    fn record_idle_advance(&mut self, from: Cursor, to: Cursor) {
-        self.caught_up = CaughtUpPosition::Advancing { from, to };
-    }
-
-    /// Returns the consumer's stored position if all printed events have been acknowledged. Only then may the
-    /// consumer be advanced while it is idle. Returns `None` if an event has not been acknowledged, or if the
-    /// position can't be read at the moment.
-    ///
-    /// # Errors
-    /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
-    async fn position_if_caught_up(
-        &self,
-        client: &Client,
-        consumer: &Consumer,
-    ) -> Result<Option<Cursor>> {
-        let name = consumer.name();
-        let record = match client.connection().find_consumer(name).await {
-            Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
-            record => record?.ok_or_else(|| {
-                Error::invalid(format!(
-                    "consumer {name} was dropped: run `watch` again to create it"
-                ))
-            })?,
-        };
-        if record.epoch != consumer.epoch() {
-            let message =
-                format!("another process has opened consumer {name}: stop one of the two");
-            return Err(Error::denied(message));
-        }
-
-        let is_stored = |cursor: &Cursor| cursor.encode() == record.cursor;
-        Ok(match &self.caught_up {
-            CaughtUpPosition::At(position) if is_stored(position) => Some(position.clone()),
-            CaughtUpPosition::Advancing { from, .. } if is_stored(from) => Some(from.clone()),
-            CaughtUpPosition::Advancing { to, .. } if is_stored(to) => Some(to.clone()),
-            _ => None,
-        })
-    }
 }
 
 struct Watcher<'a> {

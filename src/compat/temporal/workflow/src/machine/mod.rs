@@ -20,6 +20,7 @@ mod state;
 mod describe;
 mod priority;
 mod rows;
+mod search_attributes;
 mod tracking;
 
 mod transition;

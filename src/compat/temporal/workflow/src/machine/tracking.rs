@@ -1,5 +1,4 @@
-//! The effect of each event on the pending activities, timers, children, messages and updates. Also maintains the
-//! search attributes that the server sets.
+//! The effect of each event on the pending activities, timers, children, messages and updates.
 //!
 //! New events and the events that a reset or an import copies take the same path, which rebuilds the state from the history.
 //!
@@ -17,21 +16,18 @@
 //!
 //! `details` and `restart` are maps with the single key `()`, because each is stored in one row.
 
-use std::collections::{BTreeSet, HashMap};
-
-use serde_json::Value;
+use std::collections::HashMap;
 
 use super::state::{
     MessageBody, OutboxMessage, ParentRun, PendingActivity, PendingChild, PendingTimer, RunDetails,
     UpdateProgress, Workflow,
 };
 use crate::api::common::{Payload, SearchAttributes, WorkflowExecution};
-use crate::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use crate::api::enums::WorkflowExecutionStatus;
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{self, HistoryEvent};
 use crate::api::service::StartWorkflowExecutionRequest;
 use crate::api::workflow::WorkflowExecutionPauseInfo;
-use crate::attributes::attribute_payload;
 use crate::proto::Proto;
 use crate::time::{duration_ms, unix_ms};
 
@@ -199,90 +195,6 @@ impl Workflow {
         self.head.run.status = status.into();
         self.head.run.extras.pause = pause.map(Proto).map(Box::new);
         self.update_pause_attribute();
-    }
-
-    /// Lists the pauses of a workflow and of its activities in the search attribute `TemporalPauseInfo`.
-    pub(super) fn update_pause_attribute(&mut self) {
-        const MAX_TYPES: usize = 32;
-        if self.is_standalone_activity() {
-            return;
-        }
-
-        let mut entries = Vec::new();
-        if let Some(pause) = &self.run().extras.pause {
-            entries.push(format!("Workflow:{}", self.name.id));
-            if !pause.reason.is_empty() {
-                entries.push(format!("Reason:{}", pause.reason));
-            }
-        }
-
-        let paused = self
-            .activities
-            .values()
-            .filter(|activity| activity.is_paused);
-        let types: BTreeSet<&String> = paused.map(|activity| &activity.type_name).collect();
-        for name in types.into_iter().take(MAX_TYPES) {
-            entries.push(format!("property:activityType={name}"));
-        }
-        self.set_keywords("TemporalPauseInfo", entries);
-    }
-
-    /// Copies the totals of a closing run's external payloads to its search attributes.
-    pub(super) fn list_external_payloads(&mut self) {
-        let count = self.run().extras.external_payloads;
-        let bytes = self.run().extras.external_bytes;
-        if count > 0 {
-            self.set_attribute(
-                "TemporalExternalPayloadCount",
-                IndexedValueType::Int,
-                Some(count.into()),
-            );
-            self.set_attribute(
-                "TemporalExternalPayloadSizeBytes",
-                IndexedValueType::Int,
-                Some(bytes.into()),
-            );
-        }
-    }
-
-    pub(super) fn attribute(&self, name: &str) -> Option<&Payload> {
-        self.details
-            .get(&())?
-            .search_attributes
-            .indexed_fields
-            .get(name)
-    }
-
-    /// Sets a keyword list that the server maintains. An empty list removes the search attribute.
-    pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
-        let value = if values.is_empty() {
-            None
-        } else {
-            Some(Value::from(values))
-        };
-        self.set_attribute(name, IndexedValueType::KeywordList, value);
-    }
-
-    /// Sets or removes a search attribute that the server maintains. Writes nothing unless the value changes, because
-    /// each change also rewrites the row from which lists of workflows show this run.
-    pub(super) fn set_attribute(
-        &mut self,
-        name: &str,
-        kind: IndexedValueType,
-        value: Option<Value>,
-    ) {
-        let value = value.map(|value| attribute_payload(kind, value));
-        if self.attribute(name) == value.as_ref() {
-            return;
-        }
-
-        self.details.change((), |details| {
-            let fields = &mut details.search_attributes.indexed_fields;
-            match value {
-                Some(value) => fields.insert(name.to_owned(), value),
-                None => fields.remove(name),
-            };
-        });
     }
 
     /// Handles the events about children and other workflows. An event that initiates something sends a message.

@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{input, serve};
+use crate::{input, signals};
 pub use connection::EtcdSourceArgs;
 use connection::{RunningEtcd, to_row};
 use kvorum_backup_tool::ImportTarget;
@@ -122,7 +122,7 @@ pub async fn run(
         stats,
         revision,
     };
-    let stop = serve::stop_on_signals()?;
+    let stop = signals::stop_on_signals()?;
     let copied = stop.run_until_cancelled(import.copy()).await;
     copied
         .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
