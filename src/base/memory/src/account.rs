@@ -37,16 +37,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::fair_semaphore::FairSemaphore;
 use crate::own_work::{self, OwnWork};
 use crate::read_steps::ReadTurn;
+use crate::tuning;
 use kvorum_types::Error;
-
-/// The maximum size of a small reservation.
-const SMALL_BYTES: usize = 128 * 1024;
-/// An account that uses no more than this is idle.
-const IDLE_BYTES: usize = 256 * 1024;
-/// The memory is short for this time after a reservation has been refused.
-const SHORTAGE_TIME: Duration = Duration::from_secs(2);
-const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 kvorum_types::named_enum! {
     /// What memory is reserved for. The names are labels in the metrics.
@@ -94,7 +86,7 @@ pub(crate) struct MemoryRequest {
 
 impl MemoryRequest {
     fn is_small(&self) -> bool {
-        self.held_bytes.saturating_add(self.more_bytes) <= SMALL_BYTES
+        self.held_bytes.saturating_add(self.more_bytes) <= tuning::SMALL_RESERVATION_BYTES
     }
 
     fn is_brief(&self) -> bool {
@@ -263,7 +255,7 @@ impl MemoryAccount {
 
     /// Whether the account has only a few small calls in progress. The node's own account always counts as idle.
     pub fn is_idle(&self) -> bool {
-        self.0.used_bytes.load(Relaxed) <= IDLE_BYTES
+        self.0.used_bytes.load(Relaxed) <= tuning::IDLE_ACCOUNT_BYTES
     }
 
     /// Whether any account of the node has been refused memory recently.
@@ -272,7 +264,7 @@ impl MemoryAccount {
             .pool
             .refused_at
             .lock()
-            .is_some_and(|at| at.elapsed() < SHORTAGE_TIME)
+            .is_some_and(|at| at.elapsed() < tuning::SHORTAGE_TIME)
     }
 
     pub(crate) fn add(&self, purpose: Purpose, size_bytes: usize) {
@@ -372,7 +364,7 @@ impl MemoryAccount {
         }
 
         // The smaller a reservation and its account, the more of the pool it may use.
-        let is_idle = own_bytes <= IDLE_BYTES;
+        let is_idle = own_bytes <= tuning::IDLE_ACCOUNT_BYTES;
         let fits = if request.is_small() && is_idle {
             // These may use the whole pool. The node's accounts could fill it, so their memory doesn't count here.
             all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
@@ -468,7 +460,7 @@ impl MemoryAccount {
                 }
                 // Retry periodically even if nothing is released. Each refusal for lack of memory renews `refused_at`, so
                 // `is_memory_short` stays true during the wait.
-                let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
+                let _ = tokio::time::timeout(tuning::RECHECK_INTERVAL, released).await;
             }
         };
         // After a timeout, `result` is the last refusal.
@@ -508,7 +500,7 @@ impl MemoryAccount {
                 self.0.pool.size_bytes >> 20
             ),
         };
-        Error::overloaded(message).retry_after(RETRY_PAUSE)
+        Error::overloaded(message).retry_after(tuning::OVERLOAD_RETRY_PAUSE)
     }
 }
 

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Callers are spread over this many queues.
-const QUEUES: usize = 256;
+use crate::tuning::SEMAPHORE_QUEUES;
 
 /// A semaphore of which one caller gets at most half. Others don't wait behind the caller's further requests.
 ///
@@ -26,7 +25,7 @@ pub struct FairPermit {
 impl FairSemaphore {
     /// Allows `permits` pieces of work at a time.
     pub fn new(permits: usize) -> Self {
-        let queues = (0..QUEUES)
+        let queues = (0..SEMAPHORE_QUEUES)
             .map(|_| Arc::new(Semaphore::new(permits.div_ceil(2))))
             .collect();
         Self {
@@ -38,7 +37,7 @@ impl FairSemaphore {
     pub(crate) async fn acquire_for(&self, account_id: Option<usize>) -> FairPermit {
         let mut hasher = DefaultHasher::new();
         account_id.hash(&mut hasher);
-        let queue = &self.queues[hasher.finish() as usize % QUEUES];
+        let queue = &self.queues[hasher.finish() as usize % SEMAPHORE_QUEUES];
         // Can't fail: the semaphores are never closed.
         let own = queue.clone().acquire_owned().await.ok();
         FairPermit {

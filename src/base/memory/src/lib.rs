@@ -30,6 +30,7 @@ mod fair_semaphore;
 mod own_work;
 mod read_steps;
 mod reservation;
+mod tuning;
 
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
 pub use call::{CallMemory, ChargeSavepoint, charge, inherit, reserve};

@@ -5,10 +5,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A sender stops waiting after this many messages in a row with a single item.
-const MAX_LONE_MESSAGES: u32 = 16;
-/// It then waits only before one of this many messages, to notice new load.
-const PROBE_INTERVAL: u32 = 16;
+use crate::tuning::{GATHERING_PROBE_INTERVAL, MAX_LONE_MESSAGES};
 
 /// The recent experience of one sender.
 #[derive(Default)]
@@ -35,7 +32,7 @@ impl Gathering {
 
     fn is_worth_waiting(&self) -> bool {
         let lone_messages = self.lone_messages.load(Ordering::Relaxed);
-        lone_messages < MAX_LONE_MESSAGES || lone_messages.is_multiple_of(PROBE_INTERVAL)
+        lone_messages < MAX_LONE_MESSAGES || lone_messages.is_multiple_of(GATHERING_PROBE_INTERVAL)
     }
 }
 
@@ -55,7 +52,7 @@ mod tests {
             sent.count() as u32
         };
         assert_eq!(count_waits(MAX_LONE_MESSAGES), MAX_LONE_MESSAGES);
-        assert_eq!(count_waits(10 * PROBE_INTERVAL), 10);
+        assert_eq!(count_waits(10 * GATHERING_PROBE_INTERVAL), 10);
         gathering.record(2);
         assert_eq!(count_waits(MAX_LONE_MESSAGES), MAX_LONE_MESSAGES);
     }

@@ -28,6 +28,7 @@ pub mod sync_mark;
 pub mod task;
 mod task_group;
 pub mod thread;
+mod tuning;
 #[cfg(feature = "server")]
 pub mod usage;
 

@@ -5,7 +5,6 @@
 
 use std::panic::AssertUnwindSafe;
 use std::task::{Context, Waker};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -15,10 +14,8 @@ use tokio::task::JoinHandle;
 
 use crate::FutureSet;
 pub use crate::thread::spawn_blocking;
+use crate::tuning::SHARED_TASK_IDLE_TIME;
 use kvorum_types::{Error, Result};
-
-/// A [`SharedTask`] ends after this time without work.
-const SHARED_TASK_IDLE_TIME: Duration = Duration::from_millis(500);
 
 /// Like [`tokio::spawn`].
 #[track_caller]

@@ -17,8 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-/// The number of tasks that a group may have in Tokio's queue. With fewer, batches of work would become smaller.
-const TURNS: usize = 16;
+use crate::tuning::TASK_GROUP_TURNS;
 
 /// Tasks that take turns with all other tasks. Clones refer to the same group, whose tasks must share one runtime.
 #[derive(Clone, Default)]
@@ -123,7 +122,7 @@ impl Wake for GroupTask {
         if state.phase != Phase::Idle {
             return;
         }
-        if turns.taken == TURNS {
+        if turns.taken == TASK_GROUP_TURNS {
             state.phase = Phase::Waiting;
             turns.waiting.push_back(self.clone());
             return;
@@ -193,7 +192,7 @@ mod tests {
         begin.send_replace(true);
         let counter = ran.clone();
         let other = tokio::spawn(async move { counter.load(Relaxed) });
-        assert_eq!(other.await.expect("runs"), TURNS);
+        assert_eq!(other.await.expect("runs"), TASK_GROUP_TURNS);
 
         futures::future::try_join_all(tasks).await.expect("all end");
         assert_eq!(ran.load(Relaxed), 1000);

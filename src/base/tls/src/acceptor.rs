@@ -13,10 +13,8 @@ use tokio::sync::watch;
 use crate::certificate::CertificateInfo;
 use crate::connector::{ALPN_DUPLEX, ALPN_HTTP2};
 use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error, unusable};
+use crate::tuning::EXPIRY_CHECK_INTERVAL;
 use kvorum_types::{Error, Result};
-
-/// The maximum time between two checks whether a certificate has expired. Timers don't notice changes of the clock.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The protocol that a listener speaks inside TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

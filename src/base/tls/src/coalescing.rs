@@ -10,8 +10,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-const FRAME_BYTES: usize = 16 * 1024;
-const BUFFER_BYTES: usize = 16 * FRAME_BYTES;
+use crate::tuning::COALESCING_BUFFER_BYTES;
+
+pub(crate) const FRAME_BYTES: usize = 16 * 1024;
 
 /// A stream that skips the first flush after a full frame, because more frames probably follow.
 ///
@@ -26,7 +27,7 @@ pub(crate) struct CoalescingStream<S> {
 impl<S: AsyncWrite> CoalescingStream<S> {
     pub fn new(stream: S) -> Self {
         Self {
-            inner: BufWriter::with_capacity(BUFFER_BYTES, stream),
+            inner: BufWriter::with_capacity(COALESCING_BUFFER_BYTES, stream),
             expects_more: false,
         }
     }

@@ -6,7 +6,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -16,10 +16,8 @@ use rustls::pki_types::ServerName;
 
 use crate::files::pem_text;
 use crate::signing::AuthorityKey;
+use crate::tuning::BACKDATE;
 use kvorum_types::{Error, Result};
-
-/// Certificates are valid from this long before they are issued, because the clocks of other machines may be behind.
-const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// A certificate and its private key, in PEM format.
 pub struct IssuedCertificate {

@@ -15,6 +15,7 @@ mod files;
 mod resolver;
 
 mod connector;
+mod tuning;
 
 #[cfg(feature = "server")]
 mod signing;

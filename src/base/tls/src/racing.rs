@@ -5,16 +5,12 @@
 //!
 //! [RFC 8305]: https://datatracker.ietf.org/doc/rfc8305
 
-use std::time::Duration;
-
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
+use crate::tuning::CONNECT_ATTEMPT_DELAY;
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// The head start of each attempt.
-pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the first successful result. Each attempt starts when an earlier one has failed, or after 300 ms.
 ///
@@ -35,7 +31,7 @@ pub async fn first_success<T>(attempts: Vec<BoxFuture<'_, Result<T>>>) -> Result
                 Some(Err(error)) => errors.push(error),
                 None => return Err(combine(errors)),
             },
-            () = tokio::time::sleep(ATTEMPT_DELAY), if waiting.len() > 0 => {}
+            () = tokio::time::sleep(CONNECT_ATTEMPT_DELAY), if waiting.len() > 0 => {}
         }
     }
 }

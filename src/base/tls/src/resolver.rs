@@ -14,11 +14,8 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 
-use crate::racing::ATTEMPT_DELAY;
+use crate::tuning::{CONNECT_ATTEMPT_DELAY, MAX_RESOLVED_NAMES};
 use kvorum_types::{Error, Result};
-
-/// When there are this many names, all are forgotten.
-const MAX_NAMES: usize = 1024;
 
 #[derive(Clone, Default)]
 pub(crate) struct Resolver(Arc<Mutex<HashMap<String, DnsCacheEntry>>>);
@@ -44,7 +41,7 @@ impl Resolver {
             lookup.await?
         } else {
             // If the lookup is slow or fails, use the previous result.
-            match tokio::time::timeout(ATTEMPT_DELAY, lookup).await {
+            match tokio::time::timeout(CONNECT_ATTEMPT_DELAY, lookup).await {
                 Ok(Ok(addresses)) => addresses,
                 Ok(Err(_)) | Err(_) => known.addresses,
             }
@@ -58,7 +55,7 @@ impl Resolver {
     /// Returns the running lookup of a name, and what is known so far. Starts a lookup if none is running.
     fn join_lookup(&self, name: &str) -> (PendingLookup, DnsCacheEntry) {
         let mut names = self.0.lock();
-        if names.len() >= MAX_NAMES {
+        if names.len() >= MAX_RESOLVED_NAMES {
             names.clear();
         }
         let known = names.entry(name.to_owned()).or_default();

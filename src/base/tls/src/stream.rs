@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -15,8 +14,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::acceptor::{Acceptor, HttpVersion};
 use crate::certificate::CertificateInfo;
-
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::tuning::HANDSHAKE_TIMEOUT;
 
 /// The other side of an accepted connection.
 #[derive(Debug)]

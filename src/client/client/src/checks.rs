@@ -2,10 +2,9 @@
 //! a view of the whole cluster, or of what runs on it.
 
 use crate::sink::{SinkReport, SinkState};
+use crate::tuning::{MAX_CONSUMER_LAG_MS, MAX_INDEX_LAG_MS};
 use kvorum_protocol::v1;
 
-const MAX_CONSUMER_LAG_MS: u64 = 30 * 60 * 1000;
-const MAX_INDEX_LAG_MS: u64 = 5 * 60 * 1000;
 /// The same as in the alert `KvorumBackupTooOld`.
 const MAX_BACKUP_AGE_HOURS: u64 = 26;
 /// The search for paused sagas stops after this many.

@@ -88,6 +88,7 @@ mod saga;
 pub mod sink;
 mod table;
 mod transact;
+mod tuning;
 mod workflows;
 
 use std::fmt;

@@ -15,13 +15,11 @@ use tower::ServiceExt;
 use crate::HEADER_BYTES;
 use crate::reader::{FrameReader, Received};
 use crate::socket::{SharedSocket, Socket};
+use crate::tuning::BRIDGE_BYTES;
 use crate::writer::FrameWriter;
 use kvorum_protocol::convert;
 use kvorum_tls::{Dial, connection_error};
 use kvorum_types::{Error, Result};
-
-/// The data that can wait between a client and its bridge to HTTP/2, in each direction.
-const BRIDGE_BYTES: usize = 64 * 1024;
 
 /// Begins the call `path` on a new connection. It fails once the node has been silent for `silence_limit`, which must be a few
 /// seconds. The caller must send [heartbeats](FrameWriter::push_heartbeat).

@@ -21,6 +21,7 @@ mod head;
 mod reader;
 mod server;
 mod socket;
+pub mod tuning;
 mod writer;
 
 #[cfg(test)]
@@ -28,7 +29,7 @@ mod tests;
 
 pub use client::{ReplyReader, begin, open};
 pub use server::serve;
-pub use writer::{FrameWriter, REQUEST_HEARTBEAT_INTERVAL};
+pub use writer::FrameWriter;
 
 /// The first bytes in each direction. They differ from the preface of HTTP/2 only in the name of the protocol, so that an
 /// HTTP server refuses them at once.

@@ -11,13 +11,11 @@ use tonic::Status;
 
 use crate::head::Head;
 use crate::socket::SharedSocket;
+use crate::tuning::LAST_CHANCE;
 use crate::{DATA, HEAD, HEADER_BYTES, HEARTBEAT, PREFACE};
 
 /// The size of the buffer. A HEAD frame must fit into it.
 const BUFFER_BYTES: usize = 32 * 1024;
-/// The last part of the time limit for silence. It has a timer of its own, so that a process that was paused first reads what
-/// has arrived, and gets the answer to its next heartbeat.
-const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 pub enum Received {
     /// The part of a DATA frame that has arrived. It shares the reader's buffer, so copy it instead of keeping it.

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::future::{AbortHandle, Abortable};
@@ -17,15 +16,8 @@ use tonic::codegen::http::{HeaderMap, Request, Response, Version};
 
 use crate::reader::{FrameReader, Received};
 use crate::socket::{SharedSocket, Socket};
+use crate::tuning::{CLIENT_SILENCE_LIMIT, HEAD_TIMEOUT, LINGER_TIMEOUT, NODE_HEARTBEAT_INTERVAL};
 use crate::writer::FrameWriter;
-
-/// The shortest time between two heartbeats of a node. Without them, a client soon notices that the node's machine has lost
-/// power, or that its own data no longer arrives.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-const SILENCE_LIMIT: Duration = Duration::from_secs(20);
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client has to close its side after the end of the call.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last [`FrameReader::silent_since`] of a request.
 type SilentSince = Arc<Mutex<Option<Instant>>>;
@@ -43,7 +35,7 @@ where
     F: Future<Output = Response<Body>>,
 {
     let socket = SharedSocket::new(socket);
-    let mut reader = FrameReader::new(socket.clone(), SILENCE_LIMIT);
+    let mut reader = FrameReader::new(socket.clone(), CLIENT_SILENCE_LIMIT);
     let mut writer = FrameWriter::new(socket.clone());
 
     let read_head = async {
@@ -79,7 +71,7 @@ where
         is_due
     };
     Abortable::new(
-        writer.send_each(parts, HEARTBEAT_INTERVAL, is_heartbeat_due, push),
+        writer.send_each(parts, NODE_HEARTBEAT_INTERVAL, is_heartbeat_due, push),
         cancellation,
     )
     .await

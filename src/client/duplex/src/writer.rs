@@ -14,12 +14,8 @@ use tonic::codegen::http::HeaderMap;
 
 use crate::head::Head;
 use crate::socket::SharedSocket;
+use crate::tuning::{KEPT_BUFFER_BYTES, REQUEST_HEARTBEAT_INTERVAL};
 use crate::{DATA, HEAD, HEADER_BYTES, HEARTBEAT, PREFACE};
-
-/// How often a client sends a heartbeat. The node answers it with one of its own.
-pub const REQUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A larger buffer is freed when it has been sent.
-const KEPT_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Collects frames, and sends them when it is flushed.
 pub struct FrameWriter {

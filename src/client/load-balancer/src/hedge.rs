@@ -13,16 +13,8 @@
 
 use std::time::Duration;
 
-/// The number of replies that are needed to compute the delay of [`HedgeAfter::Auto`].
-const MIN_REPLIES: u64 = 64;
-/// The delay of [`HedgeAfter::Auto`] is this percentile of the recent latencies.
-const AUTO_PERCENT: u64 = 95;
-/// When the histogram contains this number of latencies, all counts are halved, so that old latencies lose
-/// weight.
-const HALVE_AFTER: u64 = 1024;
-/// The maximum credit for hedged reads. A hedged read costs 100, so up to 10 hedged reads can be sent at
-/// once.
-const MAX_CREDIT_PERCENT: u64 = 1000;
+use crate::tuning::{AUTO_HEDGE_PERCENT, HALVE_AFTER, MAX_CREDIT_PERCENT, MIN_HEDGE_REPLIES};
+
 /// The number of histogram buckets for each doubling of the latency. With 4 buckets, the upper end of a
 /// bucket is at most 25 % above its lower end.
 const BUCKETS_PER_OCTAVE: u64 = 4;
@@ -76,8 +68,8 @@ impl HedgeBudget {
             self.total = self.counts.iter().sum();
         }
 
-        // Computing the percentile is expensive, so do it only once for every `MIN_REPLIES` replies.
-        if self.total.is_multiple_of(MIN_REPLIES) || self.auto_us.is_none() {
+        // Computing the percentile is expensive, so do it only once for every `MIN_HEDGE_REPLIES` replies.
+        if self.total.is_multiple_of(MIN_HEDGE_REPLIES) || self.auto_us.is_none() {
             self.auto_us = self.percentile_us();
         }
     }
@@ -104,13 +96,13 @@ impl HedgeBudget {
     }
 
     fn percentile_us(&self) -> Option<u64> {
-        if self.total < MIN_REPLIES {
+        if self.total < MIN_HEDGE_REPLIES {
             return None;
         }
         let mut below: u64 = 0;
         for (bucket, count) in self.counts.iter().enumerate() {
             below += count;
-            if below * 100 >= self.total * AUTO_PERCENT {
+            if below * 100 >= self.total * AUTO_HEDGE_PERCENT {
                 return Some(upper_us(bucket));
             }
         }

@@ -35,6 +35,7 @@ mod hedge;
 mod node_stats;
 mod policy;
 mod replica_selection;
+mod tuning;
 
 pub use hedge::{HedgeAfter, HedgeBudget};
 pub use node_stats::{ReadFailure, ReadOutcome};

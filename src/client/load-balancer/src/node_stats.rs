@@ -24,88 +24,7 @@
 //!
 //! [outlier detection]: https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier
 
-/// The period over which a node's latency is averaged. Older replies have little weight.
-const LATENCY_WINDOW_US: f64 = 1e6;
-/// The maximum weight of one reply in the mean latency. Without this limit, the first reply after a long
-/// break would replace the mean.
-const MAX_WEIGHT: f64 = 0.3;
-/// The minimum number of replies before a node's mean latency is used.
-const MIN_REPLIES: u32 = 3;
-/// A node's mean latency is ignored for this time after the node's first reply, and again after it was
-/// readmitted. The node has little load at first, so its first replies are faster than later ones.
-const SETTLED_US: u64 = 1_000_000;
-/// The first replies of a node have a higher weight in its mean latency: the n-th reply has a weight of at
-/// least 1/n. This is the number of these replies.
-const INITIAL_REPLIES: u32 = 10;
-/// The half-life of old measurements. When nodes are compared, a node's measured latency and load are halved
-/// for each period of this length since its last reply.
-const HALF_LIFE_US: f64 = 2e6;
-/// The number of a node's slow replies is halved for each period of this length since the last slow reply.
-const SLOW_HALF_LIFE_US: f64 = 20e6;
-/// The constants of [`outlier_bound`]. If the other replicas have a latency of `x`, a node is an outlier
-/// above `2x + min(2x + 2 ms, 6 ms)`. Differences of up to 2 ms don't matter.
-const OUTLIER_FACTOR: f64 = 2.0;
-const OUTLIER_EXCESS_US: f64 = 2_000.0;
-const MAX_EXCESS_US: f64 = 6_000.0;
-/// The recorded minimum latency of a node rises slowly towards its current latency. This is the time in which
-/// the difference shrinks to about a third.
-const MIN_LATENCY_WINDOW_US: f64 = 60e6;
-/// The minimum load ratio in [`PeerStats::probe_bound_us`]: the load of a probed node, divided by the load of
-/// another replica. A node with less load should reply faster, so a lower ratio means a lower latency limit.
-const MIN_LOAD_SHARE: f64 = 0.25;
-/// A node is ejected if its number of slow replies reaches this limit and its mean latency is high too. The
-/// number can be a fraction, because old slow replies count less; see [`SLOW_HALF_LIFE_US`].
-const SLOW_REPLIES_TO_EJECT: f64 = 2.5;
-/// A node is ejected if it has not replied to any read for this time, while other nodes have.
-const SILENT_US: u64 = 1_000_000;
-/// A node is ejected after this many failures in a row.
-const FAILURES_TO_EJECT: u32 = 3;
-/// A node is ejected if at least this share of its recent reads has failed.
-const FAILURE_RATIO_TO_EJECT: f64 = 0.5;
-/// The weight of one read in the share of failed reads. With 0.05, about the last 20 reads count.
-const FAILURE_RATIO_WEIGHT: f64 = 0.05;
-/// A node is avoided for this time after a failure. The time doubles with the second and the third failure in
-/// a row.
-const AVOIDED_US: u64 = 1_000_000;
-/// The number of good probes that readmit a slow node after its first ejection.
-const SLOW_PROBES: u32 = 12;
-/// Each further ejection raises the required number of good probes by this number.
-const SLOW_PROBES_STEP: u32 = 6;
-/// The number of ejections after which the required number of good probes no longer increases.
-const MAX_LEVEL: u32 = 3;
-/// For each period of this length without an ejection, one earlier ejection of a node is forgotten.
-const LEVEL_DECAY_US: u64 = 30_000_000;
-/// The number of good probes that a bad probe cancels out.
-const BAD_PROBE_PENALTY: u32 = 8;
-/// A slow node is readmitted early if it had no bad probe for this time, and at least
-/// [`QUICK_READMIT_PROBES`] good probes since its ejection.
-const QUICK_READMIT_US: u64 = 3_000_000;
-const QUICK_READMIT_PROBES: u32 = 5;
-/// The minimum time between two probes of a node.
-const PROBE_GAP_US: u64 = 25_000;
-/// The maximum random time that is added to [`PROBE_GAP_US`]. Without it, all probes could fall between the
-/// regular pauses of a node.
-const PROBE_JITTER_US: u64 = 150_000;
-/// A probe is due after this number of reads. A probe is a copy of a read, so this limits the additional
-/// load. If the client makes few reads, a probe is due after [`PROBE_FAILING_US`] or [`PROBE_SLOW_US`].
-const PROBE_READS: u32 = 12;
-/// The time after which a probe of a failing node is due. It is shorter than for a slow or overloaded node,
-/// because a probe of a failing node causes less load.
-const PROBE_FAILING_US: u64 = 4_000_000;
-/// The time after which a probe of a slow or overloaded node is due.
-const PROBE_SLOW_US: u64 = 10_000_000;
-/// Each reply lists the nodes that the cluster considers slow. A node no longer counts as slow if no reply
-/// has listed it for this time.
-const SLOW_REPORT_US: u64 = 10_000_000;
-/// A node counts as slow if more than this share of the recent replies report it as slow. So if one of three
-/// nodes sends false reports about a healthy node, the healthy node is still used.
-const SLOW_REPORT_SHARE: f64 = 0.7;
-/// The weight of a report about slow nodes is halved in this time. A client that reads once per second
-/// therefore acts on the latest report alone. A client that reads often acts only if most of the recent
-/// replies agree.
-const REPORT_HALF_LIFE_US: f64 = 250e3;
-/// After this time, a probe without a result is ignored, and another probe can be sent.
-const PROBE_TIMEOUT_US: u64 = 10_000_000;
+use crate::tuning;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
 pub enum ReadFailure {
@@ -187,7 +106,7 @@ impl Ejection {
     fn count_bad_probe(&mut self, now_us: u64) {
         self.last_bad_us = now_us;
         self.good_probes = if self.is_for_latency() {
-            self.good_probes.saturating_sub(BAD_PROBE_PENALTY)
+            self.good_probes.saturating_sub(tuning::BAD_PROBE_PENALTY)
         } else {
             0
         };
@@ -199,8 +118,8 @@ impl Ejection {
             return true;
         }
         self.is_for_latency()
-            && self.good_probes >= QUICK_READMIT_PROBES
-            && now_us.saturating_sub(self.last_bad_us) >= QUICK_READMIT_US
+            && self.good_probes >= tuning::QUICK_READMIT_PROBES
+            && now_us.saturating_sub(self.last_bad_us) >= tuning::QUICK_READMIT_US
     }
 }
 
@@ -226,7 +145,7 @@ impl PeerStats {
         // Treat the peer's latency above its minimum as time in its queue. A node with a share of the peer's load should
         // need only that share of this time.
         let share = if self.load > load {
-            (load / self.load).max(MIN_LOAD_SHARE)
+            (load / self.load).max(tuning::MIN_LOAD_SHARE)
         } else {
             1.0
         };
@@ -246,7 +165,7 @@ impl DecayingCount {
         decayed(
             self.count,
             now_us.saturating_sub(self.at_us),
-            REPORT_HALF_LIFE_US,
+            tuning::REPORT_HALF_LIFE_US,
         )
     }
 
@@ -281,7 +200,7 @@ pub(super) struct NodeStats {
     /// The statistics of the replica with which this node was last compared.
     pub(super) peers: Option<PeerStats>,
     pub(super) ejected: Option<Ejection>,
-    /// The number of recent ejections, up to [`MAX_LEVEL`]. A higher level needs more good probes for a readmission.
+    /// The number of recent ejections, up to `MAX_EJECTION_LEVEL`. A higher level needs more good probes for a readmission.
     ejection_level: u32,
     /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
     /// after a readmission, this is the time of the readmission.
@@ -325,7 +244,7 @@ impl NodeStats {
     fn answered(&mut self, now_us: u64, latency_us: Option<u64>, load: u32) {
         self.unanswered_since_us = now_us;
         self.failures = 0;
-        self.failure_ratio -= self.failure_ratio * FAILURE_RATIO_WEIGHT;
+        self.failure_ratio -= self.failure_ratio * tuning::FAILURE_RATIO_WEIGHT;
         if let Some(latency_us) = latency_us {
             self.record_reply(now_us, latency_us, load);
             self.record_probe(
@@ -347,9 +266,10 @@ impl NodeStats {
     fn failed(&mut self, now_us: u64, kind: ReadFailure) {
         self.unanswered_since_us = now_us;
         self.record_failure(now_us);
-        self.failure_ratio += (1.0 - self.failure_ratio) * FAILURE_RATIO_WEIGHT;
+        self.failure_ratio += (1.0 - self.failure_ratio) * tuning::FAILURE_RATIO_WEIGHT;
         if self.ejected.is_none()
-            && (self.failures >= FAILURES_TO_EJECT || self.failure_ratio >= FAILURE_RATIO_TO_EJECT)
+            && (self.failures >= tuning::FAILURES_TO_EJECT
+                || self.failure_ratio >= tuning::FAILURE_RATIO_TO_EJECT)
         {
             self.eject(now_us, EjectionCause::Failures(kind));
         }
@@ -398,14 +318,15 @@ impl NodeStats {
     fn record_latency(&mut self, now_us: u64, latency_us: u64) {
         let latency = latency_us as f64;
         let since = now_us.saturating_sub(self.last_reply_us) as f64;
-        let mut weight = (1.0 - (-since / LATENCY_WINDOW_US).exp()).min(MAX_WEIGHT);
-        if self.reply_count < INITIAL_REPLIES {
+        let mut weight =
+            (1.0 - (-since / tuning::LATENCY_WINDOW_US).exp()).min(tuning::MAX_REPLY_WEIGHT);
+        if self.reply_count < tuning::INITIAL_REPLIES {
             weight = weight.max(1.0 / f64::from(self.reply_count + 1));
         }
 
         self.mean_latency_us += (latency - self.mean_latency_us) * weight;
         // The minimum follows a faster reply at once, and drifts slowly towards slower ones.
-        let rise = (since / MIN_LATENCY_WINDOW_US).min(MAX_WEIGHT);
+        let rise = (since / tuning::MIN_LATENCY_WINDOW_US).min(tuning::MAX_REPLY_WEIGHT);
         self.min_latency_us = if self.reply_count == 0 {
             latency
         } else {
@@ -416,7 +337,7 @@ impl NodeStats {
         let sent_us = now_us.saturating_sub(latency_us);
         if self.bound_us().is_some_and(|bound| latency > bound) && sent_us >= self.last_slow_us {
             let age_us = now_us.saturating_sub(self.last_slow_us);
-            self.slow_replies = decayed(self.slow_replies, age_us, SLOW_HALF_LIFE_US) + 1.0;
+            self.slow_replies = decayed(self.slow_replies, age_us, tuning::SLOW_HALF_LIFE_US) + 1.0;
             self.last_slow_us = now_us;
         }
 
@@ -442,7 +363,7 @@ impl NodeStats {
         }
 
         // Good replies that arrive at almost the same time count as one probe.
-        if now_us.saturating_sub(ejection.last_counted_us) < PROBE_GAP_US {
+        if now_us.saturating_sub(ejection.last_counted_us) < tuning::PROBE_GAP_US {
             return;
         }
         ejection.last_counted_us = now_us;
@@ -458,20 +379,20 @@ impl NodeStats {
         self.failure_ratio = 0.0;
         self.reply_count = 0;
         // Keep a part of the history, but so little that one more slow reply is needed for another ejection.
-        self.slow_replies = self.slow_replies.min(SLOW_REPLIES_TO_EJECT - 1.0);
+        self.slow_replies = self.slow_replies.min(tuning::SLOW_REPLIES_TO_EJECT - 1.0);
     }
 
     pub(super) fn eject(&mut self, now_us: u64, cause: EjectionCause) {
         // Each ejection raises the level, and a long time in use lowers it. A higher level needs more good probes.
-        let forgotten = now_us.saturating_sub(self.in_use_since_us) / LEVEL_DECAY_US;
+        let forgotten = now_us.saturating_sub(self.in_use_since_us) / tuning::LEVEL_DECAY_US;
         let level = self
             .ejection_level
             .saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
-        self.ejection_level = (level + 1).min(MAX_LEVEL);
+        self.ejection_level = (level + 1).min(tuning::MAX_EJECTION_LEVEL);
         let needed_probes = match cause {
             EjectionCause::Failures(_) => 1 << (self.ejection_level - 1),
             EjectionCause::Slow { .. } | EjectionCause::Silent { .. } => {
-                SLOW_PROBES + SLOW_PROBES_STEP * (self.ejection_level - 1)
+                tuning::SLOW_PROBES + tuning::SLOW_PROBES_STEP * (self.ejection_level - 1)
             }
         };
         self.ejected = Some(Ejection {
@@ -483,7 +404,7 @@ impl NodeStats {
             last_counted_us: now_us,
         });
         self.last_probe_us = now_us;
-        self.next_probe_us = now_us + PROBE_GAP_US;
+        self.next_probe_us = now_us + tuning::PROBE_GAP_US;
         self.reads_since_probe = 0;
     }
 
@@ -496,9 +417,9 @@ impl NodeStats {
         } else if !self.is_reported_slow(now_us) {
             return;
         }
-        let is_slow = self.slow_reports.at(now_us) > reports * SLOW_REPORT_SHARE;
+        let is_slow = self.slow_reports.at(now_us) > reports * tuning::SLOW_REPORT_SHARE;
         self.reported_slow_until_us = if is_slow {
-            self.last_slow_report_us + SLOW_REPORT_US
+            self.last_slow_report_us + tuning::SLOW_REPORT_US
         } else {
             0
         };
@@ -536,9 +457,9 @@ impl NodeStats {
         let slow = decayed(
             self.slow_replies,
             now_us.saturating_sub(self.last_slow_us),
-            SLOW_HALF_LIFE_US,
+            tuning::SLOW_HALF_LIFE_US,
         );
-        if slow >= SLOW_REPLIES_TO_EJECT && self.decayed_latency_us(now_us) > bound_us {
+        if slow >= tuning::SLOW_REPLIES_TO_EJECT && self.decayed_latency_us(now_us) > bound_us {
             return Some(EjectionCause::Slow {
                 latency_us: self.mean_latency_us as u64,
                 bound_us: bound_us as u64,
@@ -547,8 +468,9 @@ impl NodeStats {
         let waited_us = self.unanswered_us(now_us);
 
         // If no other node replies either, the problem is probably on the client's side.
-        let peers_reply = now_us.saturating_sub(peers_replied_us) < SILENT_US / 4;
-        (waited_us >= SILENT_US && peers_reply).then_some(EjectionCause::Silent { waited_us })
+        let peers_reply = now_us.saturating_sub(peers_replied_us) < tuning::SILENT_US / 4;
+        (waited_us >= tuning::SILENT_US && peers_reply)
+            .then_some(EjectionCause::Silent { waited_us })
     }
 
     /// Returns whether this node is ejected and a probe is due. If so, records that a probe is in flight.
@@ -560,7 +482,7 @@ impl NodeStats {
         self.reads_since_probe = self.reads_since_probe.saturating_add(1);
         if self
             .probe_sent_us
-            .is_some_and(|sent_us| now_us.saturating_sub(sent_us) < PROBE_TIMEOUT_US)
+            .is_some_and(|sent_us| now_us.saturating_sub(sent_us) < tuning::PROBE_TIMEOUT_US)
         {
             return false;
         }
@@ -568,11 +490,11 @@ impl NodeStats {
         let interval_us = match ejected.cause {
             EjectionCause::Failures(ReadFailure::Overloaded)
             | EjectionCause::Slow { .. }
-            | EjectionCause::Silent { .. } => PROBE_SLOW_US,
-            EjectionCause::Failures(_) => PROBE_FAILING_US,
+            | EjectionCause::Silent { .. } => tuning::PROBE_SLOW_US,
+            EjectionCause::Failures(_) => tuning::PROBE_FAILING_US,
         };
         let jitter_us = (random % interval_us) / 4;
-        let is_due = self.reads_since_probe >= PROBE_READS
+        let is_due = self.reads_since_probe >= tuning::PROBE_READS
             || now_us.saturating_sub(self.last_probe_us) >= interval_us + jitter_us;
         if !is_due || now_us < self.next_probe_us {
             return false;
@@ -580,7 +502,7 @@ impl NodeStats {
 
         self.probe_sent_us = Some(now_us);
         self.last_probe_us = now_us;
-        self.next_probe_us = now_us + PROBE_GAP_US + random % PROBE_JITTER_US;
+        self.next_probe_us = now_us + tuning::PROBE_GAP_US + random % tuning::PROBE_JITTER_US;
         self.reads_since_probe = 0;
         true
     }
@@ -594,7 +516,8 @@ impl NodeStats {
     /// Returns whether at least three replies have arrived, the first of them at least a second ago. Replies
     /// before the node's last readmission don't count.
     fn is_settled(&self, now_us: u64) -> bool {
-        self.reply_count >= MIN_REPLIES && now_us.saturating_sub(self.in_use_since_us) >= SETTLED_US
+        self.reply_count >= tuning::MIN_LATENCY_REPLIES
+            && now_us.saturating_sub(self.in_use_since_us) >= tuning::SETTLED_US
     }
 
     /// Returns the mean latency. It is halved for every two seconds since the last reply.
@@ -602,7 +525,7 @@ impl NodeStats {
         decayed(
             self.mean_latency_us,
             now_us.saturating_sub(self.last_reply_us),
-            HALF_LIFE_US,
+            tuning::HALF_LIFE_US,
         )
     }
 
@@ -626,7 +549,7 @@ impl NodeStats {
     pub(super) fn avoided_until_us(&self) -> u64 {
         match self.failures {
             0 => 0,
-            failures => self.last_failure_us + (AVOIDED_US << (failures - 1).min(2)),
+            failures => self.last_failure_us + (tuning::AVOIDED_US << (failures - 1).min(2)),
         }
     }
 
@@ -645,13 +568,14 @@ impl NodeStats {
         decayed(
             self.load,
             now_us.saturating_sub(self.last_reply_us),
-            HALF_LIFE_US,
+            tuning::HALF_LIFE_US,
         )
     }
 }
 
 /// Returns the latency above which a node is an outlier, if other replicas have the latency `peer_latency_us`.
 pub(super) fn outlier_bound(peer_latency_us: f64) -> f64 {
-    let excess_us = (peer_latency_us * OUTLIER_FACTOR + OUTLIER_EXCESS_US).min(MAX_EXCESS_US);
-    peer_latency_us * OUTLIER_FACTOR + excess_us
+    let excess_us = (peer_latency_us * tuning::OUTLIER_FACTOR + tuning::OUTLIER_EXCESS_US)
+        .min(tuning::MAX_EXCESS_US);
+    peer_latency_us * tuning::OUTLIER_FACTOR + excess_us
 }

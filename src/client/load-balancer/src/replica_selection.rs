@@ -20,25 +20,8 @@ use std::collections::BTreeMap;
 
 use super::ReadPolicy;
 use super::node_stats::{DecayingCount, NodeStats, PeerStats, ReadOutcome, outlier_bound};
+use crate::tuning;
 use kvorum_types::NodeId;
-
-/// The constants of [`queue_bound`]. A queue is clearly longer than another queue of length `q` if it exceeds
-/// `1.5q + min(1.5q, 32) + 8`. This is `3q + 8` for short queues, and `1.5q + 40` for long ones.
-///
-/// The constant 8 allows for random differences between short queues. The factor 3 allows for followers: a
-/// read takes twice as long at a follower, so a follower has about twice as many reads in flight as an
-/// equally busy leader. With long queues, this difference disappears, because reads then spend most of their
-/// time waiting for each other. So a factor of 1.5 is enough.
-const QUEUE_FACTOR: f64 = 1.5;
-const QUEUE_EXCESS: f64 = 8.0;
-const MAX_QUEUE_EXCESS: f64 = 32.0;
-
-/// The minimum number of reads per second at which a client ejects slow nodes. A client with fewer reads
-/// would send too few probes to readmit an ejected node soon. Such a client still avoids nodes whose recent
-/// replies were slow.
-const MIN_READS_FOR_EJECTION: f64 = 10.0;
-/// The period over which the number of reads per second is averaged.
-const READ_RATE_WINDOW_S: f64 = 2.0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
@@ -159,8 +142,8 @@ impl Criterion {
 /// Returns a threshold for the number of reads in flight. A node above it is clearly busier than a node with
 /// `queue` reads in flight.
 fn queue_bound(queue: f64) -> f64 {
-    let part = queue * QUEUE_FACTOR;
-    part + part.min(MAX_QUEUE_EXCESS) + QUEUE_EXCESS
+    let part = queue * tuning::QUEUE_FACTOR;
+    part + part.min(tuning::MAX_QUEUE_EXCESS) + tuning::QUEUE_EXCESS
 }
 
 /// Returns the node that a random number selects, or `None` if there are no nodes.
@@ -285,19 +268,20 @@ impl Balancer {
     }
 
     fn count_read(&mut self, now_us: u64) {
-        self.reads = self.reads_per_second(now_us) * READ_RATE_WINDOW_S + 1.0;
+        self.reads = self.reads_per_second(now_us) * tuning::READ_RATE_WINDOW_S + 1.0;
         self.reads_us = now_us;
     }
 
     fn reads_per_second(&self, now_us: u64) -> f64 {
         let age_us = now_us.saturating_sub(self.reads_us) as f64;
-        self.reads * (-age_us / (READ_RATE_WINDOW_S * 1e6)).exp() / READ_RATE_WINDOW_S
+        self.reads * (-age_us / (tuning::READ_RATE_WINDOW_S * 1e6)).exp()
+            / tuning::READ_RATE_WINDOW_S
     }
 
     /// Ejects candidates that are much slower than the others. At most half of the candidates are ejected for
     /// this reason.
     fn eject_outliers(&mut self, candidates: &[Candidate], now_us: u64) {
-        let is_frequent = self.reads_per_second(now_us) >= MIN_READS_FOR_EJECTION;
+        let is_frequent = self.reads_per_second(now_us) >= tuning::MIN_READS_FOR_EJECTION;
         for candidate in candidates {
             self.nodes.entry(candidate.node).or_default();
         }

@@ -17,13 +17,9 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Dialer;
+use crate::tuning::{MAP_HEDGE_DELAY, STRANGER_TIMEOUT};
 use kvorum_protocol::v1::GetMapReply;
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// If a node has not returned the map after this delay, the client also requests it from the next node.
-pub const HEDGE_DELAY: Duration = Duration::from_millis(300);
-/// How long to wait for a slow endpoint that may belong to another cluster than those that have replied.
-const STRANGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The cluster to which most endpoints belong.
 pub struct ChosenCluster {
@@ -62,7 +58,7 @@ pub async fn choose_cluster(
         let delay = if has_asked_all {
             replies.final_wait(endpoints.len())
         } else {
-            HEDGE_DELAY
+            MAP_HEDGE_DELAY
         };
         tokio::select! {
             reply = requests.next() => match reply {
@@ -133,7 +129,7 @@ impl EndpointReplies {
     /// are endpoints, the silent ones may belong to another cluster and outvote it, so they get more time.
     fn final_wait(&self, endpoint_count: usize) -> Duration {
         match self.winner() {
-            Some(map) if map.nodes.len() >= endpoint_count => HEDGE_DELAY,
+            Some(map) if map.nodes.len() >= endpoint_count => MAP_HEDGE_DELAY,
             _ => STRANGER_TIMEOUT,
         }
     }

@@ -2,22 +2,14 @@
 //! neither replies nor closes its connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use crate::ConnectionState;
 use crate::router::{Destination, RequestTarget};
+use crate::tuning;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_types::NodeId;
-
-/// No other leader can be elected sooner after the old one has become silent.
-pub(crate) const FIRST_CHECK: Duration = Duration::from_millis(700);
-const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// For this long after the first check, the map is refreshed as often as possible, if the node is silent.
-const ELECTION_TIME: Duration = Duration::from_secs(1);
-/// The interval of all other refreshes. A node that replies to other requests is usually just busy.
-const SLOW_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader usually answers a request immediately. Other requests can be long polls.
 pub(crate) fn is_short(request: &Request) -> bool {
@@ -56,7 +48,7 @@ impl ConnectionState {
     ) {
         let link = self.map.link(target);
         let began = Instant::now();
-        let mut next_slow_refresh = began + SLOW_REFRESH_INTERVAL;
+        let mut next_slow_refresh = began + tuning::SLOW_REFRESH_INTERVAL;
         loop {
             let leader = self.map.router().leader_of(destination);
             if leader.is_some_and(|leader| leader != target.node && !tried.contains(&leader)) {
@@ -65,17 +57,17 @@ impl ConnectionState {
 
             let is_silent = link
                 .last_received()
-                .is_none_or(|at| at.elapsed() >= FIRST_CHECK);
-            let expects_election = is_silent && began.elapsed() < ELECTION_TIME;
+                .is_none_or(|at| at.elapsed() >= tuning::FIRST_LEADER_CHECK);
+            let expects_election = is_silent && began.elapsed() < tuning::ELECTION_TIME;
             if expects_election || Instant::now() >= next_slow_refresh {
-                next_slow_refresh = Instant::now() + SLOW_REFRESH_INTERVAL;
+                next_slow_refresh = Instant::now() + tuning::SLOW_REFRESH_INTERVAL;
                 self.refresh_map(Some(target));
             }
 
             let pause = if expects_election {
-                CHECK_INTERVAL
+                tuning::LEADER_CHECK_INTERVAL
             } else {
-                10 * CHECK_INTERVAL
+                10 * tuning::LEADER_CHECK_INTERVAL
             };
             sleep(pause).await;
         }

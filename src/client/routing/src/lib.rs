@@ -18,6 +18,7 @@ pub mod router;
 pub mod shard_map;
 pub mod shard_table;
 mod transport;
+pub mod tuning;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -7,16 +7,10 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::tuning::TIMESTAMP_STALE_AFTER;
 use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_types::{RequestId, Timestamp};
-
-/// If the client has received no new timestamp for this long, it requests one before its next write.
-///
-/// The timestamp becomes part of the write's id. To detect a repeated write, a node searches all versions of
-/// the key since this timestamp, which takes long if the timestamp is old (rule R8). If the timestamp is too
-/// old, the node rejects the write (rule R7).
-const STALE_AFTER: Duration = Duration::from_secs(1);
 
 pub struct ObservedTimestamp {
     newest: AtomicU64,
@@ -173,7 +167,7 @@ impl ObservedTimestamp {
 
     /// Returns whether a new timestamp is needed before the next write.
     pub fn is_stale(&self) -> bool {
-        !self.last_fresh.is_within(STALE_AFTER)
+        !self.last_fresh.is_within(TIMESTAMP_STALE_AFTER)
     }
 
     /// Makes [`is_stale`](Self::is_stale) return true. Called after a node rejected an id as too old.

@@ -14,10 +14,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A call reserves a tenth of its duration for its last reply, but at least `MIN_RESERVE` and at most
-/// `MAX_RESERVE`. A call shorter than 40 ms reserves half of its duration instead.
-const MIN_RESERVE: Duration = Duration::from_millis(20);
-const MAX_RESERVE: Duration = Duration::from_millis(250);
+use crate::tuning::{MAX_REPLY_RESERVE, MIN_REPLY_RESERVE};
+
 /// The shortest possible wait. Requests specify the wait in whole milliseconds.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
@@ -32,7 +30,9 @@ impl PollDeadline {
     /// Creates the deadline of a call that begins now and must return by `until`.
     pub(crate) fn new(now: Instant, until: Instant) -> Self {
         let whole = until.saturating_duration_since(now);
-        let reserve = (whole / 10).clamp(MIN_RESERVE, MAX_RESERVE).min(whole / 2);
+        let reserve = (whole / 10)
+            .clamp(MIN_REPLY_RESERVE, MAX_REPLY_RESERVE)
+            .min(whole / 2);
         Self { until, reserve }
     }
 

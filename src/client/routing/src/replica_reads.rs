@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::router::{Destination, RequestTarget};
+use crate::tuning::{FIRST_READ_ATTEMPT, REPLICA_PROBE_TIMEOUT};
 use crate::{ConnectionState, LinkError, ReadPolicy};
 use kvorum_load_balancer::{Balancer, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome};
 use kvorum_protocol::v1;
@@ -20,12 +21,6 @@ use kvorum_protocol::v1::index_version_reply::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_types::{ErrorKind, NodeId};
-
-/// The time limit for the first attempt of a read. After that, the read is sent to another replica, unless
-/// data is still arriving. The limit
-/// doubles with each attempt, because some reads take long at every replica.
-const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub type LinkResult = Result<Reply, LinkError>;
 
@@ -343,7 +338,7 @@ impl ConnectionState {
         target: &RequestTarget,
         build: &dyn Fn(Option<v1::Header>) -> Option<Request>,
     ) {
-        let Some(request) = build(Some(self.header(None, PROBE_TIMEOUT))) else {
+        let Some(request) = build(Some(self.header(None, REPLICA_PROBE_TIMEOUT))) else {
             return self
                 .replicas
                 .probe_ended(target.node, ReadOutcome::Cancelled { waited_us: 0 });
@@ -353,7 +348,7 @@ impl ConnectionState {
         tokio::spawn(async move {
             let sent = Instant::now();
             let result = shared
-                .call(&target, request, (sent + PROBE_TIMEOUT).into())
+                .call(&target, request, (sent + REPLICA_PROBE_TIMEOUT).into())
                 .await;
             shared
                 .replicas
@@ -365,7 +360,7 @@ impl ConnectionState {
 /// Returns the deadline of the next attempt of a read. `attempts` is the number of earlier attempts, and
 /// `until` is the deadline of the whole call.
 pub fn attempt_until(now: Instant, attempts: u32, until: Instant) -> Instant {
-    until.min(now + FIRST_ATTEMPT * (1 << attempts.min(8)))
+    until.min(now + FIRST_READ_ATTEMPT * (1 << attempts.min(8)))
 }
 
 /// How to choose the replica that serves a read.

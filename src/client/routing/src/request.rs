@@ -17,6 +17,7 @@ use crate::replica_reads::{ChosenReplica, HedgedResult, LinkResult, ReadRouting,
 pub use crate::retry::SendMode;
 use crate::retry::{AttemptFailure, RetryDecision, RetryState};
 use crate::router::{Destination, RequestTarget};
+use crate::tuning::{FIRST_LEADER_CHECK, FIRST_WRITE_ATTEMPT, MISSING_SHARD_PAUSE};
 use crate::{AttemptDeadline, leader_watch};
 use crate::{Connection, ConnectionState, LinkError};
 use kvorum_definitions::saga::TaskToken;
@@ -24,21 +25,7 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::codec::keyspace;
-use kvorum_types::limits::DEFAULT_DEADLINE_MS;
 use kvorum_types::{Error, ErrorCause, ErrorKind, NodeId, RequestId, Result, Timestamp};
-
-/// The pause before the next attempt if the cached map doesn't contain the shard.
-const MAP_REFRESH_PAUSE: Duration = Duration::from_millis(20);
-
-/// The maximum time that the first attempt of a write waits for its reply.
-///
-/// A leader that has lost contact with the other replicas may never reply, although a new leader could. After
-/// this time, the write is sent again with the same id, so it still takes effect once. The limit doubles
-/// after each attempt that takes more than half of it, because otherwise a large write over a slow connection
-/// would never succeed. This limit doesn't apply to the commit of a transaction. A node that can't finish a
-/// commit before the attempt's deadline aborts the transaction, so a short limit would cause unnecessary
-/// aborts.
-const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS);
 
 /// A function that creates the request for each attempt, from the header and the target node. If it returns
 /// an error, the call fails without another attempt.
@@ -219,7 +206,7 @@ impl ConnectionState {
             let salt = first_salt.wrapping_add(tried.len());
             let Some(chosen) = self.select_node(destination, read, &tried, salt) else {
                 self.refresh_map(None);
-                sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
+                sleep_until((now + MISSING_SHARD_PAUSE).min(until)).await;
                 continue;
             };
             // The load balancer may ask for a copy of the read to go to an ejected node, to see whether it has recovered.
@@ -264,7 +251,7 @@ impl ConnectionState {
                     // Don't keep waiting for a leader that has been replaced.
                     let call = self.call(&target, request, limit);
                     let replaced = async {
-                        sleep_until(now + leader_watch::FIRST_CHECK).await;
+                        sleep_until(now + FIRST_LEADER_CHECK).await;
                         Box::pin(self.wait_for_other_leader(destination, &target, &tried)).await;
                     };
                     tokio::select! {

@@ -16,17 +16,9 @@
 use std::time::Duration;
 
 use crate::replica_reads::ReadRouting;
+use crate::tuning::{AMPLE_RETRY_TIME, MAX_HOPS, MAX_ID_RENEWALS, MIN_RETRY_TIME};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, ErrorCause, ErrorKind, RequestId};
-
-/// The minimum time that must be left for another attempt. A shorter attempt would probably get no reply
-/// before the deadline, and the outcome of a write without a reply is unknown.
-const MIN_RETRY_TIME: Duration = Duration::from_millis(10);
-/// The maximum number of consecutive leader hints that are followed without a pause. A longer series of hints
-/// probably means that two nodes name each other as the leader.
-const MAX_HOPS: u32 = 3;
-/// The maximum number of times in a row that a write gets a new id after a node rejected its id as too old.
-const MAX_RENEWALS: u32 = 3;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttemptFailure {
@@ -120,8 +112,6 @@ impl<'a> RetryState<'a> {
     /// is cut off by the deadline would turn this into an unknown outcome. So no attempt is started with less time than
     /// an earlier one has needed, up to `AMPLE_RETRY_TIME`.
     pub fn record_duration(&mut self, duration: Duration) {
-        /// With this much time, a node can report that it has done nothing.
-        const AMPLE_RETRY_TIME: Duration = Duration::from_millis(250);
         if !self.is_read() && self.no_reply.is_none() {
             self.min_retry_time = self.min_retry_time.max(duration.min(AMPLE_RETRY_TIME));
         }
@@ -205,7 +195,7 @@ impl<'a> RetryState<'a> {
     /// with a new id it could take effect again (rule R7).
     fn may_renew_id(&self) -> bool {
         matches!(self.mode, SendMode::Write)
-            && self.renewals < MAX_RENEWALS
+            && self.renewals < MAX_ID_RENEWALS
             && !self.has_unknown_outcome()
     }
 
@@ -381,7 +371,7 @@ mod tests {
     #[test]
     fn a_write_that_keeps_waiting_can_renew_its_id_after_each_wait() {
         let mut attempts = RetryState::new(SendMode::Write);
-        for _ in 0..10 * MAX_RENEWALS {
+        for _ in 0..10 * MAX_ID_RENEWALS {
             let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
             assert!(matches!(decision, RetryDecision::RenewId));
             let decision = attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
@@ -496,7 +486,7 @@ mod tests {
     #[test]
     fn outdated_ids_are_renewed_only_if_every_attempt_got_a_reply() {
         let mut first = RetryState::new(SendMode::Write);
-        for _ in 0..MAX_RENEWALS {
+        for _ in 0..MAX_ID_RENEWALS {
             assert_eq!(
                 first.on_failure(error_reply(ErrorKind::TooOld), 0.5),
                 RetryDecision::RenewId

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -11,17 +10,13 @@ use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
 
-use crate::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
+use crate::endpoints::{choose_cluster, fetch_map, no_map_error};
 use crate::router::{Destination, RequestTarget, ShardRouter};
+use crate::tuning::{MAP_HEDGE_DELAY, MAP_REFRESH_TIMEOUT, MIN_MAP_REFRESH_PAUSE};
 use crate::{ConnectionState, Dialer, Link};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
 use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
-
-/// The time limit for a refresh in the background.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The minimum pause between two refreshes of the shard map.
-const REFRESH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A link, and the address for which it was created.
 type AddressedLink = (Arc<str>, Arc<dyn Link>);
@@ -123,7 +118,7 @@ impl MapCache {
         // Retry only if there is enough time for another attempt. Otherwise, return the last error, because it is
         // more specific than a timeout.
         let has_time =
-            || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + REFRESH_PAUSE < until;
+            || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + MIN_MAP_REFRESH_PAUSE < until;
         Backoff::REQUEST
             .retry(
                 || self.fetch(until),
@@ -166,7 +161,7 @@ impl MapCache {
     }
 
     /// Requests the map from one node after the other until one of them provides it, and caches it. The next node is
-    /// asked when a request fails, or after `HEDGE_DELAY` without a reply. Earlier requests keep running.
+    /// asked when a request fails, or after `MAP_HEDGE_DELAY` without a reply. Earlier requests keep running.
     async fn fetch_from_any(
         &self,
         avoided: Option<&str>,
@@ -191,7 +186,7 @@ impl MapCache {
                         Err(error) => failures.push((addr, error)),
                     }
                 }
-                () = sleep(HEDGE_DELAY), if rest.peek().is_some() => {}
+                () = sleep(MAP_HEDGE_DELAY), if rest.peek().is_some() => {}
             }
         }
     }
@@ -242,12 +237,12 @@ impl ConnectionState {
         tokio::spawn(async move {
             if let Err(error) = shared
                 .map
-                .fetch_avoiding(avoided.as_deref(), Instant::now() + REFRESH_TIMEOUT)
+                .fetch_avoiding(avoided.as_deref(), Instant::now() + MAP_REFRESH_TIMEOUT)
                 .await
             {
                 tracing::debug!(%error, "the shard map could not be refreshed");
             }
-            sleep(REFRESH_PAUSE).await;
+            sleep(MIN_MAP_REFRESH_PAUSE).await;
             shared.map.refreshing.store(false, Ordering::Release);
             shared.replicas.retain(&shared.map.router().nodes());
         });

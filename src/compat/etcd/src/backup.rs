@@ -5,13 +5,14 @@
 //! garbage collection keeps the versions that it still has to read.
 
 use bytes::Bytes;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_TIMEOUT};
+use crate::call::EtcdCall;
 use crate::cluster::VERSION;
 use crate::errors::OrStatus;
 use crate::pb;
+use crate::tuning::{MEMORY_TIMEOUT, PROTECT_AFTER, PROTECTION_TTL, SNAPSHOT_BLOB_BYTES};
 use kvorum_backup_format::archive;
 use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section};
 use kvorum_definitions::lease_keys;
@@ -20,15 +21,10 @@ use kvorum_memory::Purpose;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, limits};
 
-const BLOB_BYTES: usize = 256 * 1024;
 /// The memory for a page of rows, its encoding, its compressed form and its file.
 const PAGE_MEMORY_BYTES: usize = 4 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES);
 /// The memory for the description of a data file, including its encodings in the manifest.
 const DESCRIPTION_BYTES: usize = 768;
-/// Old versions are kept for ten minutes anyway, so only a snapshot that has taken this long protects its timestamp.
-const PROTECT_AFTER: Duration = Duration::from_mins(1);
-/// An interrupted snapshot can't be continued, so its protection expires soon.
-const PROTECTION_TTL: Duration = Duration::from_mins(10);
 
 /// Reads with the caller's permissions, so each page requires the grant `read backup`.
 pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::SnapshotResponse> {
@@ -96,7 +92,7 @@ fn responses(
         if rest.is_empty() {
             return None;
         }
-        let blob = rest.split_to(rest.len().min(BLOB_BYTES));
+        let blob = rest.split_to(rest.len().min(SNAPSHOT_BLOB_BYTES));
         let remaining_bytes = (rest.len() + later_bytes) as u64;
         Some(pb::SnapshotResponse {
             header,

@@ -7,12 +7,11 @@
 //! differ in what happens if that share is used up:
 //!
 //! - [`EtcdCall::reserve_response`] fails at once.
-//! - [`EtcdCall::wait_for_response_memory`] waits for up to [`MEMORY_TIMEOUT`].
+//! - [`EtcdCall::wait_for_response_memory`] waits for up to `MEMORY_TIMEOUT`.
 //! - [`EtcdCall::overdraw_response`] exceeds the share, and fails only far above it, or if the node has almost no memory
 //!   left. It is for writes that have taken effect, whose callers need the result.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -27,6 +26,7 @@ use crate::json;
 use crate::keys::KeyPrefix;
 use crate::node::{AlarmCache, EtcdNode};
 use crate::pb::{AlarmType, ResponseHeader};
+use crate::tuning::{MEMORY_TIMEOUT, MIN_RESERVED_BYTES};
 use kvorum_access::AccessLevel;
 use kvorum_client::Client;
 use kvorum_gateway::{AdmittedCall, GatewayNode, UserPermissions, encode_frame, lacks, run_work};
@@ -37,10 +37,6 @@ use kvorum_types::{KeyRange, Timestamp};
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
 /// The limit of etcd's own client.
 pub const MAX_FRAME_BYTES: usize = i32::MAX as usize;
-/// Smaller responses are covered by the memory that each call reserves when it is admitted.
-const MIN_RESERVED_BYTES: usize = 2 * 1024;
-/// How long a call waits for the memory for its next response.
-pub const MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The etcd API of a node.
 pub struct EtcdApi {

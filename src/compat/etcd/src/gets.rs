@@ -3,26 +3,18 @@
 //! A read joins only a batch that has not been sent yet, so it is still linearizable.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::tuning::{
+    CONCURRENT_GET_BATCHES, GET_BATCH_TIMEOUT, MAX_GET_BATCH_KEYS, MAX_LEADER_KEYS,
+};
 use kvorum_client::{ReadPolicy, Record};
 use kvorum_gateway::GatewayNode;
 use kvorum_types::Timestamp;
-
-const MAX_KEYS: usize = 256;
-/// A batch of up to this many keys is read at the leader, in one round trip. Larger batches may be read at a follower. That
-/// takes two round trips, and the follower must first apply the last commit. But the leader then needn't send the values.
-const MAX_LEADER_KEYS: usize = 4;
-/// A batch is read with the node's own client, so no caller is charged for the memory of its values until it has received
-/// them. Running only few batches at once limits this memory.
-const CONCURRENT_BATCHES: usize = 2;
-/// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
-const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A key, and the channel for its record and for the timestamp of the read.
 type QueuedGet = (Bytes, oneshot::Sender<(Option<Record>, Timestamp)>);
@@ -86,14 +78,14 @@ impl GetBatcher {
                 if gets.is_empty() {
                     return None;
                 }
-                let start = gets.len().saturating_sub(MAX_KEYS);
+                let start = gets.len().saturating_sub(MAX_GET_BATCH_KEYS);
                 Some(self.read(gets.split_off(start)))
             });
-            let reads =
-                futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
+            let reads = futures::stream::iter(batches)
+                .for_each_concurrent(CONCURRENT_GET_BATCHES, |read| read);
 
             // After a timeout, the callers notice that their senders were dropped.
-            let _ = tokio::time::timeout(TIMEOUT, reads).await;
+            let _ = tokio::time::timeout(GET_BATCH_TIMEOUT, reads).await;
         }
     }
 

@@ -4,7 +4,6 @@
 //! that nothing was written.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt};
@@ -15,13 +14,9 @@ use tonic::Status;
 
 use crate::errors;
 use crate::node::EtcdNode;
+use crate::tuning::{LEADER_CHECK_INTERVAL, LEADER_TIMEOUT};
 use kvorum_gateway::{AdmittedCall, CallHead, GrpcMethod, GrpcReplies, MethodHandler};
 use kvorum_platform::{AlignedTimer, task};
-
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The leader counts as lost after this time without one. An ordinary election is shorter. etcd ends its streams after
-/// the same time.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type CallHandler<R> = Box<
     dyn Fn(Arc<AdmittedCall>, R) -> BoxFuture<'static, Result<GrpcReplies, Status>> + Send + Sync,
@@ -51,7 +46,7 @@ impl LeaderMonitor {
     }
 
     async fn run(self: Arc<Self>) {
-        let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+        let mut timer = AlignedTimer::new(LEADER_CHECK_INTERVAL);
         let mut missing_since = None::<Instant>;
         loop {
             timer.tick().await;

@@ -3,9 +3,10 @@
 use futures::StreamExt;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_TIMEOUT};
+use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::pb;
+use crate::tuning::{CONCURRENT_RENEWALS, MEMORY_TIMEOUT};
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_protocol::lease::limits;
@@ -15,8 +16,6 @@ use kvorum_types::Timestamp;
 
 /// etcd's minimum with its default election timeout.
 const MIN_TTL_S: i64 = 2;
-/// The number of requests of a keep-alive stream that are handled concurrently.
-const CONCURRENT_RENEWALS: usize = 64;
 /// The size of a lease in the response of `LeaseLeases`.
 const LISTED_LEASE_BYTES: usize = 16;
 /// The memory for a renewal in progress.

@@ -47,6 +47,7 @@ mod backup;
 mod methods;
 
 mod http;
+mod tuning;
 
 pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};

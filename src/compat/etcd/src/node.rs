@@ -10,10 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::pb::AlarmType;
+use crate::tuning::ALARM_DELAY;
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
-
-/// The time within which all nodes notice that an alarm was activated or deactivated.
-pub const ALARM_DELAY: Duration = Duration::from_secs(1);
 
 /// The id of a member, and an [`AlarmType`].
 pub type MemberAlarm = (u64, i32);

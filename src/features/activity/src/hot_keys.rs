@@ -7,8 +7,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::nodes::ActivityNode;
-use kvorum_member::measurements::hot_keys::{KeySample, SAMPLED_KEY_BYTES};
+use kvorum_member::measurements::hot_keys::KeySample;
 use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::tuning::SAMPLED_KEY_BYTES;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_types::limits::MAX_ACTIVITY_ROWS;

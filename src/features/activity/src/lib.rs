@@ -17,5 +17,6 @@ mod locks;
 mod nodes;
 mod service;
 mod sizes;
+mod tuning;
 
 pub use feature::ActivityFeature;

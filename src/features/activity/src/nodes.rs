@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::tuning::LIST_TIMEOUT;
 use crate::{hot_keys, locks, sizes};
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
@@ -21,9 +21,6 @@ pub const CALL: PeerCall<Protobuf<v1::ActivityRequest>, Protobuf<v1::ActivityRep
     PeerCall::of_feature(84, "Activity", PeerCallClass::Maintenance);
 
 kvorum_replica::peer_calls!(CALL);
-
-/// A node that needs longer to list what it has in memory counts as unreachable.
-const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct ActivityNode {
     pub context: Arc<FeatureContext>,

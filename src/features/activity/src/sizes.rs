@@ -1,11 +1,11 @@
 //! Adds up the [estimated sizes](kvorum_shard::estimate_size) of the shards in a range.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::nodes::{ActivityNode, key_range};
+use crate::tuning::FLUSH_INTERVAL;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::{convert, v1};
@@ -13,9 +13,6 @@ use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc::approximate_bytes;
 use kvorum_types::codec::keyspace::user_range;
 use kvorum_types::{Error, KeyRange, Result};
-
-/// Estimates flush the store at most this often, because each flush creates files that must be compacted.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Asks the leaders, and then all replicas of the shards that have none.
 pub async fn collect(

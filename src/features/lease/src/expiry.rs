@@ -11,7 +11,6 @@
 //! to the system shard. They recognize this by its *version*, which is the timestamp of its last applied log entry.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -21,21 +20,13 @@ use tokio::time::{Instant, sleep};
 use crate::lessor::{LeaseFeature, LessorTerm};
 use crate::rows::{DeletionReason, LeaseRows, decode};
 use crate::timers::LeaseInstance;
+use crate::tuning;
 use kvorum_client::Client;
 use kvorum_definitions::lease_keys;
 use kvorum_member::internal_rows::local_rows;
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp};
-
-const TICK: Duration = Duration::from_millis(500);
-/// How often the records are searched for leases without a timer, such as restored ones.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
-/// The pause after a sweep is at least this multiple of its duration.
-const SWEEP_PAUSE_FACTOR: u32 = 50;
-const MAX_CONCURRENT_EXPIRIES: usize = 64;
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The circumstances of the last search for leases without a timer.
 #[derive(Clone, Copy)]
@@ -54,7 +45,7 @@ impl LastSearch {
         if self.epoch != epoch {
             return true;
         }
-        self.version != version && self.finished_at.elapsed() >= SEARCH_INTERVAL
+        self.version != version && self.finished_at.elapsed() >= tuning::SEARCH_INTERVAL
     }
 }
 
@@ -69,7 +60,7 @@ impl LeaseFeature {
             rows: &self.node.rows,
             limits: &self.limits,
             client,
-            deadline: Instant::now() + STEP_TIMEOUT,
+            deadline: Instant::now() + tuning::STEP_TIMEOUT,
         }
     }
 
@@ -103,7 +94,7 @@ impl LeaseFeature {
 
     /// Starts the missing timers after a change of the lessor, and from time to time if the system shard has changed.
     async fn search(&self) {
-        let mut timer = AlignedTimer::new(TICK);
+        let mut timer = AlignedTimer::new(tuning::EXPIRY_TICK);
         let mut last: Option<LastSearch> = None;
         loop {
             timer.tick().await;
@@ -136,7 +127,9 @@ impl LeaseFeature {
         if records.is_empty() {
             return Ok(());
         }
-        let term = self.take_over(Instant::now() + STEP_TIMEOUT).await?;
+        let term = self
+            .take_over(Instant::now() + tuning::STEP_TIMEOUT)
+            .await?;
         for (key, value) in records {
             let id = lease_keys::lease_of_record(&key)
                 .ok_or_else(|| Error::corrupt("a lease has a malformed key"))?;
@@ -150,7 +143,7 @@ impl LeaseFeature {
 
     /// Deletes the leases whose timers have run out, several at a time.
     async fn expire(&self) {
-        let mut timer = AlignedTimer::new(TICK);
+        let mut timer = AlignedTimer::new(tuning::EXPIRY_TICK);
         // The deletions that are in progress.
         let mut ending = FuturesUnordered::new();
         loop {
@@ -175,7 +168,7 @@ impl LeaseFeature {
             if ending.is_empty() && !self.may_expire().await {
                 continue;
             }
-            while ending.len() < MAX_CONCURRENT_EXPIRIES {
+            while ending.len() < tuning::MAX_CONCURRENT_EXPIRIES {
                 let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else {
                     break;
                 };
@@ -206,16 +199,17 @@ impl LeaseFeature {
             Ok(_) => term.timers.lock().forget((id, grant)),
             Err(error) => {
                 tracing::debug!(lease = id, %error, "can't delete an expired lease; retrying");
-                term.timers
-                    .lock()
-                    .retry_at((id, grant), term.now_ms() + TICK.as_millis() as u64);
+                term.timers.lock().retry_at(
+                    (id, grant),
+                    term.now_ms() + tuning::EXPIRY_TICK.as_millis() as u64,
+                );
             }
         }
     }
 
     /// Calls `sweep_once` regularly, unless the system shard is unchanged since the last sweep.
     async fn sweep(&self) {
-        let mut pause = SWEEP_INTERVAL;
+        let mut pause = tuning::SWEEP_INTERVAL;
         let mut swept = None;
         loop {
             sleep(pause).await;
@@ -229,8 +223,8 @@ impl LeaseFeature {
                     }
                 }
             }
-            pause =
-                (began.elapsed() * SWEEP_PAUSE_FACTOR).clamp(SWEEP_INTERVAL, SWEEP_INTERVAL * 30);
+            pause = (began.elapsed() * tuning::SWEEP_PAUSE_FACTOR)
+                .clamp(tuning::SWEEP_INTERVAL, tuning::SWEEP_INTERVAL * 30);
         }
     }
 

@@ -25,6 +25,7 @@ mod lessor;
 
 mod expiry;
 mod remaining;
+mod tuning;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -19,9 +19,10 @@
 //! The second pass finds the keys that a restore has written in the meantime, because a restore doesn't check leases.
 
 use bytes::Bytes;
-use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::timers::LeaseRecord;
+use crate::tuning;
 use kvorum_client::Client;
 use kvorum_definitions::lease_keys;
 use kvorum_member::internal_rows::InternalRows;
@@ -30,20 +31,6 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
 };
-
-/// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
-const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
-const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
-/// The limit after a transaction has not fit on the disk. A deletion needs space for a copy of each small value.
-const MAX_KEYS_ON_FULL_DISK: usize = 512;
-/// The time between two attempts while deletions are paused.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
-const CHECKED_KEYS: usize = 256;
-/// A request that reads this many attachments, or more bytes than this, needs a permit for large leases. It keeps the
-/// permit for as long as it holds their keys.
-const FEW_KEYS: usize = 16;
-const FEW_KEY_BYTES: usize = 2 * 1024;
 
 /// Limits the work on attached keys that a node does at a time.
 pub struct LeaseLimits {
@@ -195,7 +182,8 @@ impl LeaseRows<'_> {
         at: Timestamp,
         permit: &mut Option<FairPermit>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
-        self.first_attachments(range, MAX_KEYS, at, permit).await
+        self.first_attachments(range, tuning::MAX_DELETED_KEYS, at, permit)
+            .await
     }
 
     /// Like [`attachments`](Self::attachments), but returns at most `limit` of them.
@@ -240,9 +228,13 @@ impl LeaseRows<'_> {
         let mut attachments = Vec::new();
         let mut size_bytes = 0;
         let mut next = Some(range.start.clone());
-        while attachments.len() < limit && size_bytes < MAX_KEY_BYTES {
+        while attachments.len() < limit && size_bytes < tuning::MAX_DELETED_KEY_BYTES {
             let Some(start) = next.take() else { break };
-            let max_keys = if permit.is_some() { MAX_KEYS } else { FEW_KEYS };
+            let max_keys = if permit.is_some() {
+                tuning::MAX_DELETED_KEYS
+            } else {
+                tuning::FEW_KEYS
+            };
             let max_rows = max_keys.min(limit) - attachments.len();
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
@@ -268,7 +260,8 @@ impl LeaseRows<'_> {
             }
             next = page.next;
 
-            let is_large = attachments.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES;
+            let is_large =
+                attachments.len() >= tuning::FEW_KEYS || size_bytes > tuning::FEW_KEY_BYTES;
             if is_large && permit.is_none() {
                 // Thousands of requests may wait for a permit, so free what was read, and start over afterwards.
                 drop(page.rows);
@@ -285,7 +278,7 @@ impl LeaseRows<'_> {
     async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
         let keys: Vec<Bytes> = attachments
             .iter()
-            .take(CHECKED_KEYS)
+            .take(tuning::CHECKED_KEYS)
             .map(|attachment| attachment.key.clone())
             .collect();
         let _permit = self.wait_for_permit(&self.limits.key_reads).await?;
@@ -315,7 +308,7 @@ impl LeaseRows<'_> {
 
     async fn delete(&self, id: u64, reason: DeletionReason<'_>) -> Result<Timestamp> {
         let mut had_conflict = false;
-        let mut max_keys = MAX_KEYS;
+        let mut max_keys = tuning::MAX_DELETED_KEYS;
         let mut permit = None;
         let mut unread = attachments_of(id);
         loop {
@@ -350,11 +343,14 @@ impl LeaseRows<'_> {
                     had_conflict = true
                 }
                 // A full disk pauses deletions until it has freed space.
-                Err(error) if error.overloaded && Instant::now() + RETRY_PAUSE < self.deadline => {
-                    sleep(RETRY_PAUSE).await;
+                Err(error)
+                    if error.overloaded
+                        && Instant::now() + tuning::DELETION_RETRY_PAUSE < self.deadline =>
+                {
+                    sleep(tuning::DELETION_RETRY_PAUSE).await;
                 }
                 Err(error) if error.disk_full && max_keys > 1 => {
-                    max_keys = (max_keys / 2).min(MAX_KEYS_ON_FULL_DISK);
+                    max_keys = (max_keys / 2).min(tuning::MAX_KEYS_ON_FULL_DISK);
                 }
                 Err(error) => return Err(error),
             }

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
+use crate::tuning::MAX_BACKGROUND_TASKS;
 use kvorum_platform::TaskGroup;
-
-const MAX_TASKS: usize = 256;
 
 pub struct BackgroundWork {
     permits: Arc<Semaphore>,
@@ -16,7 +15,7 @@ pub struct BackgroundWork {
 impl Default for BackgroundWork {
     fn default() -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(MAX_TASKS)),
+            permits: Arc::new(Semaphore::new(MAX_BACKGROUND_TASKS)),
             tasks: TaskGroup::default(),
         }
     }
@@ -34,6 +33,6 @@ impl BackgroundWork {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.permits.available_permits() == MAX_TASKS
+        self.permits.available_permits() == MAX_BACKGROUND_TASKS
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::work_memory::{SMALL_OBJECT_BYTES, WorkKind, WorkMemory};
+use crate::tuning::SMALL_OBJECT_BYTES;
+use crate::work_memory::{WorkKind, WorkMemory};
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 
 /// A part of the node's memory. Clones share it.

@@ -12,14 +12,7 @@
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep_until};
 
-/// A shard is busy if this many commits are in progress at once. A single process never makes it busy.
-const BUSY_COMMITS: usize = 4;
-/// How long the shard then stays busy.
-const BUSY_PERIOD: Duration = Duration::from_millis(100);
-/// The usual step is this many times as long as the delay.
-const DELAYS_PER_STEP: u32 = 2;
-/// The weight of the newest step in the average is the reciprocal of this number.
-const AVERAGED_STEPS: u32 = 16;
+use crate::tuning::{AVERAGED_STEPS, BUSY_COMMITS, BUSY_PERIOD, DELAYS_PER_STEP};
 
 #[derive(Default)]
 pub struct GroupCommit(Mutex<CommitGroups>);

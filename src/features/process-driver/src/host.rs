@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache_budget::CacheBudget;
@@ -17,6 +17,7 @@ use crate::clock::EngineClock;
 use crate::driver::Driver;
 use crate::engine::ProcessEngine;
 use crate::store::{EngineShard, ShardStore, StoredRows};
+use crate::tuning;
 use kvorum_client::Client;
 use kvorum_context::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_member::internal_rows::InternalRows;
@@ -28,17 +29,6 @@ use kvorum_types::codec::keyspace::partitioned_range;
 use kvorum_types::{
     Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite,
 };
-
-/// How often engines are started and stopped. A request also starts the engine that it needs.
-const LEADERSHIP_INTERVAL: Duration = Duration::from_millis(250);
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// A page of a history can have several MiB, and thousands of calls may want one at the same time.
-const MAX_CONCURRENT_PAGES: usize = 8;
-/// A slightly old timestamp saves a request to the timestamp oracle.
-const MAX_RECENT_AGE: Duration = Duration::from_secs(5);
-/// A read at the shard's closed timestamp doesn't wait for the writes in flight. So this timestamp is preferred if it is
-/// at most this much older.
-const MAX_CLOSED_LAG_MS: u64 = 100;
 
 type EngineFactory<E> = dyn Fn(Arc<Driver<E>>, Client) -> E + Send + Sync;
 
@@ -121,7 +111,7 @@ impl<E: ProcessEngine> EngineHost<E> {
         let key = engine_key(replica);
         let hosted = self.running.start(key.clone(), Some(token), || {
             let rows = self.node.rows.clone();
-            let pages = FairSemaphore::new(MAX_CONCURRENT_PAGES);
+            let pages = FairSemaphore::new(tuning::MAX_CONCURRENT_HISTORY_PAGES);
             let store = Arc::new(LedShardStore {
                 rows,
                 client: client.clone(),
@@ -151,7 +141,7 @@ impl<E: ProcessEngine> EngineHost<E> {
     /// Starts and stops engines as this node gains and loses the leadership of shards, until the node stops. `gauges`
     /// are the names of the metrics for [`Driver::counts`].
     pub async fn run(&self, gauges: [&'static str; 3], stopping: &CancellationToken) {
-        let mut every = AlignedTimer::new(LEADERSHIP_INTERVAL);
+        let mut every = AlignedTimer::new(tuning::LEADERSHIP_INTERVAL);
         let follow = async {
             loop {
                 every.tick().await;
@@ -230,9 +220,9 @@ impl ShardStore for LedShardStore {
 
     fn recent(&self) -> BoxFuture<'_, Result<Timestamp>> {
         Box::pin(async move {
-            let recent = self.rows.recent(MAX_RECENT_AGE).await?;
+            let recent = self.rows.recent(tuning::MAX_RECENT_AGE).await?;
             let closed = self.replica.closed_ts();
-            Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS {
+            Ok(if recent.ms() <= closed.ms() + tuning::MAX_CLOSED_LAG_MS {
                 closed
             } else {
                 recent
@@ -245,7 +235,11 @@ impl ShardStore for LedShardStore {
         keys: &'a [Bytes],
         at: ReadAt,
     ) -> BoxFuture<'a, Result<(Timestamp, Vec<Option<Record>>)>> {
-        Box::pin(async move { self.rows.read(keys, at, Instant::now() + TIMEOUT).await })
+        Box::pin(async move {
+            self.rows
+                .read(keys, at, Instant::now() + tuning::ROWS_TIMEOUT)
+                .await
+        })
     }
 
     fn page(
@@ -256,7 +250,7 @@ impl ShardStore for LedShardStore {
     ) -> BoxFuture<'_, Result<(StoredRows, Option<Bytes>)>> {
         Box::pin(async move {
             let _permit = self.pages.acquire(&CallMemory::current()).await;
-            let deadline = Instant::now() + TIMEOUT;
+            let deadline = Instant::now() + tuning::ROWS_TIMEOUT;
             let page = self
                 .rows
                 .page(
@@ -279,7 +273,7 @@ impl ShardStore for LedShardStore {
     ) -> BoxFuture<'_, Result<Timestamp>> {
         Box::pin(async move {
             self.rows
-                .commit(start, reads, writes, Instant::now() + TIMEOUT)
+                .commit(start, reads, writes, Instant::now() + tuning::ROWS_TIMEOUT)
                 .await
         })
     }

@@ -43,6 +43,7 @@ mod engine;
 mod driver;
 
 mod host;
+pub mod tuning;
 
 #[cfg(test)]
 mod tests;
@@ -54,7 +55,7 @@ pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::{EngineHost, SkipWaits};
 pub use kvorum_platform::task::spawn;
 pub use queues::{QueueEvent, QueueRate, QueueStats, TaskOffer, TaskStats, TokenBuckets};
-pub use store::{CONCURRENT_DELETIONS, EngineShard, ShardStore, StoredRows};
+pub use store::{EngineShard, ShardStore, StoredRows};
 pub use task_index::{FinishTag, IndexEntries, ProcessRows, ProcessTimer, ReadyTask};
 pub use timers::Timers;
 pub use waiters::{ChangeSubscription, ChangeWaiters, WaitDeadline, stopped};

@@ -11,12 +11,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 use crate::task_index::row_key;
+use crate::tuning::DELETIONS_PER_TXN;
 use kvorum_types::codec::keyspace::partition_prefix;
 use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
-
-const DELETIONS_PER_TXN: usize = 1_000;
-/// The number of expired processes that a shard deletes at once, so that their transactions share log entries.
-pub const CONCURRENT_DELETIONS: usize = 32;
 
 pub type StoredRows = Vec<(Bytes, Record)>;
 

@@ -12,23 +12,15 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Duration, timeout};
+use tokio::time::timeout;
 
 use crate::clock::EngineClock;
 use crate::store::{EngineShard, ShardStore};
 use crate::task_index::{parse_timer, partition, row_key, timer_position};
-use crate::window::{MAX_WINDOW_BYTES, PartitionCursors, PrefetchWindow, WindowEntry, read_pages};
+use crate::tuning;
+use crate::window::{PartitionCursors, PrefetchWindow, WindowEntry, read_pages};
 use kvorum_pacing::Backoff;
 use kvorum_types::Result;
-
-/// A new leader first reads only the timers that are due within this time.
-const FIRST_READ_MS: u64 = 60_000;
-/// With this many transient timers, those that are due fire before the stored ones, even before older ones. Otherwise, if
-/// all work failed, each stored timer would become a transient one for its retry, and they would fill the memory.
-pub const MANY_TRANSIENT: usize = 65_536;
-/// The clock can jump ahead during a sleep, for example after the machine was suspended. This limits the delay of timers.
-const MAX_SLEEP: Duration = Duration::from_secs(1);
-pub const TICK: Duration = Duration::from_millis(1);
 
 /// The default value has only transient timers.
 #[derive(Default)]
@@ -74,10 +66,10 @@ impl TimersState {
     }
 
     /// Removes the first transient timer if it is next to fire, and returns the key of its process. Normally it must be
-    /// the first of all timers. With [`MANY_TRANSIENT`] timers, it only has to be due.
+    /// the first of all timers. With `MANY_TRANSIENT_TIMERS` timers, it only has to be due.
     fn take_transient(&mut self, now_ms: u64) -> Option<Bytes> {
         let (due_ms, key) = self.transient.first()?;
-        let is_next = if self.transient.len() < MANY_TRANSIENT {
+        let is_next = if self.transient.len() < tuning::MANY_TRANSIENT_TIMERS {
             *due_ms <= self.first_ms()
         } else {
             *due_ms <= now_ms
@@ -122,7 +114,7 @@ impl Timers {
         let mut inner = self.inner.lock();
         let before_ms = inner.first_ms();
         change(&mut inner);
-        if inner.stored.size_bytes() > MAX_WINDOW_BYTES {
+        if inner.stored.size_bytes() > tuning::MAX_WINDOW_BYTES {
             inner.stored.halve();
         }
         if inner.first_ms() < before_ms {
@@ -192,7 +184,7 @@ impl Timers {
             let first_end = if clock.skips() {
                 None
             } else {
-                let end_ms = now_ms + FIRST_READ_MS;
+                let end_ms = now_ms + tuning::FIRST_READ_MS;
                 Some(Bytes::copy_from_slice(&end_ms.to_be_bytes()))
             };
             let pages = read_pages(store, &[self.timer_kind], cursors, first_end.as_ref()).await?;
@@ -228,9 +220,11 @@ impl Timers {
                 return due;
             }
             match self.first_ms() {
-                Some(_) if clock.skips() => tokio::time::sleep(TICK).await,
+                Some(_) if clock.skips() => tokio::time::sleep(tuning::TIMER_TICK).await,
                 Some(first_ms) => {
-                    let wait = clock.until(first_ms).clamp(TICK, MAX_SLEEP);
+                    let wait = clock
+                        .until(first_ms)
+                        .clamp(tuning::TIMER_TICK, tuning::MAX_TIMER_SLEEP);
                     _ = timeout(wait, self.earlier.notified()).await;
                 }
                 None => self.earlier.notified().await,

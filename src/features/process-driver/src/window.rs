@@ -29,15 +29,10 @@ use futures::future::try_join_all;
 
 use crate::store::ShardStore;
 use crate::task_index::row_key;
+use crate::tuning::{CONCURRENT_WINDOW_PAGES, READ_AHEAD_ENTRIES, WINDOW_PAGE_ROWS};
 use kvorum_types::{KeyRange, Result};
 
-/// The memory for the stored timers of a driver, and again for the stored tasks of all its queues.
-pub const MAX_WINDOW_BYTES: usize = 2 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 96;
-const PAGE_ROWS: usize = 16;
-const CONCURRENT_PAGES: usize = 32;
-/// A read also covers the partitions whose cursors would block one of this many entries.
-const READ_AHEAD_ENTRIES: usize = PAGE_ROWS * CONCURRENT_PAGES;
 
 #[derive(Clone, Copy)]
 pub struct WindowEntry {
@@ -219,7 +214,7 @@ impl PrefetchWindow {
             horizon.is_none_or(|horizon| *cursor <= horizon) && is_needed(cursor)
         });
         cursors.sort_by_key(|(_, cursor)| *cursor);
-        cursors.truncate(CONCURRENT_PAGES);
+        cursors.truncate(CONCURRENT_WINDOW_PAGES);
         cursors
             .into_iter()
             .map(|(partition, cursor)| (*partition, cursor.clone()))
@@ -276,7 +271,7 @@ pub async fn read_pages(
             None => all.end.clone(),
         };
         let range = KeyRange::new(row_key(partition, list, &cursor), end_key);
-        let (rows, next) = store.page(range, at, PAGE_ROWS).await?;
+        let (rows, next) = store.page(range, at, WINDOW_PAGE_ROWS).await?;
         let size_bytes = |value: &[u8]| value.try_into().map_or(0, u64::from_be_bytes);
         let entries = rows
             .iter()

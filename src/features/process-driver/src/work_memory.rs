@@ -10,17 +10,9 @@
 //!   +--- wait_after(error), with nothing in memory
 //! ```
 
-use std::time::Duration;
-
+use crate::tuning::{MAX_EXTRA_BYTES, MEMORY_TIMEOUT, SMALL_OBJECT_BYTES};
 use kvorum_memory::{MemoryAccount, Purpose, Reservation};
 use kvorum_types::{Error, Result};
-
-/// Objects of up to this size get memory before larger ones, so that the large objects of one user don't slow down the
-/// others.
-pub(crate) const SMALL_OBJECT_BYTES: usize = 16 * 1024;
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// Only a part of an object may have been read when its memory is refused. So the work waits for up to this much more.
-const MAX_EXTRA_BYTES: usize = 16 * 1024 * 1024;
 
 /// What a piece of work does while it holds its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,7 +75,7 @@ impl WorkMemory {
         self.reserved.shrink_to(0);
         Box::pin(
             self.reserved
-                .grow_within(needed_bytes + extra_bytes, TIMEOUT),
+                .grow_within(needed_bytes + extra_bytes, MEMORY_TIMEOUT),
         )
         .await
     }

@@ -11,6 +11,7 @@ mod errors;
 mod nats;
 mod position;
 mod postgres;
+mod tuning;
 mod webhook;
 
 use kvorum_client::sink::Target;

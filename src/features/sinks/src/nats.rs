@@ -20,7 +20,6 @@
 
 use std::error::Error as StdError;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use async_nats::jetstream::context::{
     CreateStreamErrorKind, GetStreamErrorKind, PublishError, PublishErrorKind,
@@ -39,11 +38,10 @@ use percent_encoding::percent_decode_str;
 
 use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
+use crate::tuning::{NATS_BATCH_EVENTS, NATS_REQUEST_TIMEOUT};
 use crate::{Options, destination, parse_url};
 
 const POSITION_HEADER: &str = "Kvorum-Position";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const BATCH_EVENTS: usize = 512;
 
 pub struct Nats {
     servers: Vec<ServerAddr>,
@@ -95,7 +93,7 @@ impl Nats {
         let options = ConnectOptions::new()
             .name(format!("kvorum sink {}", sink.name))
             .tls_client_config(self.options.tls_config()?)
-            .connection_timeout(REQUEST_TIMEOUT)
+            .connection_timeout(NATS_REQUEST_TIMEOUT)
             // The driver reconnects. Without a limit, each abandoned client would keep trying, too.
             .max_reconnects(self.servers.len())
             .event_callback(move |event| {
@@ -143,7 +141,7 @@ impl Nats {
 
         let server_version = client.server_info().version;
         let mut jetstream = jetstream::new(client);
-        jetstream.set_timeout(REQUEST_TIMEOUT);
+        jetstream.set_timeout(NATS_REQUEST_TIMEOUT);
         let subject = self
             .options
             .subject
@@ -392,7 +390,7 @@ impl Target for Nats {
 
     fn options(&self) -> TargetOptions {
         TargetOptions {
-            batch_events: BATCH_EVENTS,
+            batch_events: NATS_BATCH_EVENTS,
             before_images: self.options.before_images,
             ..TargetOptions::default()
         }

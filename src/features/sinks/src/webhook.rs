@@ -21,18 +21,13 @@ use url::Url;
 
 use crate::errors::{self, SECRET_HINT};
 use crate::position::Position;
+use crate::tuning;
 use crate::{Options, destination, parse_url};
 
 /// Names the source. The sink can't read a webhook, so only the receiver can notice a second source.
 const CLUSTER_HEADER: &str = "kvorum-cluster";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
-/// A connection is closed instead of reused if a response is longer.
-const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 /// The minimum of the specification.
 const MIN_SECRET_BYTES: usize = 24;
-/// After a crash, the whole batch is sent again.
-const BATCH_EVENTS: usize = 64;
 
 pub struct Webhook {
     url: Url,
@@ -101,7 +96,7 @@ impl Webhook {
             .map_err(|error| errors::connection_failed("the webhook", &error.without_url()))?;
         // Only the status counts. The body is read so that the connection can be reused.
         let mut read_bytes = 0;
-        while read_bytes < MAX_RESPONSE_BYTES
+        while read_bytes < tuning::MAX_WEBHOOK_RESPONSE_BYTES
             && let Ok(Some(chunk)) = response.chunk().await
         {
             read_bytes += chunk.len();
@@ -149,7 +144,7 @@ fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
             .duration_since(date(DATE).unwrap_or(now))
             .ok()?,
     };
-    Some(pause.min(MAX_RETRY_AFTER))
+    Some(pause.min(tuning::MAX_RETRY_AFTER))
 }
 
 #[async_trait]
@@ -161,7 +156,7 @@ impl Target for Webhook {
 
     fn options(&self) -> TargetOptions {
         TargetOptions {
-            batch_events: BATCH_EVENTS,
+            batch_events: tuning::WEBHOOK_BATCH_EVENTS,
             before_images: self.options.before_images,
             ..TargetOptions::default()
         }
@@ -182,7 +177,7 @@ impl Target for Webhook {
             // A redirect can turn a POST into a GET, whose success would acknowledge the event.
             .redirect(redirect::Policy::none())
             .user_agent(concat!("kvorum/", env!("CARGO_PKG_VERSION")))
-            .timeout(REQUEST_TIMEOUT)
+            .timeout(tuning::WEBHOOK_REQUEST_TIMEOUT)
             .build()
             .map_err(|error| {
                 Error::invalid(format!(

@@ -26,20 +26,9 @@
 //! For example, with a budget of 100 MB, a margin of 30 MB and 10 MB held, an append may take 90 MB if its entries are
 //! uncommitted, but only 60 MB if they are committed.
 
-use std::time::Duration;
-
 use crate::DiskUsage;
-use crate::usage::DELETION_BATCH_BYTES;
+use crate::tuning::{DELETION_BATCH_BYTES, LARGE_ENTRY_BYTES, MIN_ROOM_BYTES};
 use kvorum_types::{Error, Result};
-
-/// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.
-pub const SMALL_APPEND_BYTES: u64 = 64 * 1024;
-/// A refusal is reported for this long. The leader repeats its request sooner.
-pub const REFUSAL_TTL: Duration = Duration::from_secs(3);
-/// The room above the kept space that a node always has after it has freed what it can.
-const MIN_ROOM_BYTES: u64 = 4 << 20;
-/// Larger entries cause more flushes at once than the space for an ordinary compaction allows for.
-const LARGE_ENTRY_BYTES: u64 = 4 << 20;
 
 /// The part of a [`Budget`] that each measurement replaces. The default is no limit.
 #[derive(Clone, Copy, Default)]

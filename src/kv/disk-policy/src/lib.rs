@@ -58,11 +58,12 @@ pub mod garbage;
 mod local_disk;
 pub mod reclaim;
 pub mod snapshots;
+pub mod tuning;
 mod usage;
 pub mod writes;
 
-pub use local_disk::{DiskPressure, LocalDisk, NEAR_INTERVAL};
-pub use usage::{DiskLevel, DiskUsage, START_PROBE_BYTES, max_write_buffer_bytes};
+pub use local_disk::{DiskPressure, LocalDisk};
+pub use usage::{DiskLevel, DiskUsage, max_write_buffer_bytes};
 
 const MIB: u64 = 1 << 20;
 const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --prefix PREFIX`";

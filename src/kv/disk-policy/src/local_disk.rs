@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
+use crate::tuning::{MEASUREMENT_INTERVAL, NEAR_BYTES, NEAR_INTERVAL};
 use crate::writes::FullDisk;
 use crate::{DiskLevel, DiskUsage};
-
-pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval while the disk is within `NEAR_BYTES` of being full.
-pub const NEAR_INTERVAL: Duration = Duration::from_millis(25);
-const NEAR_BYTES: u64 = 1 << 30;
 
 /// How short of space a node is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -115,7 +111,7 @@ impl LocalDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::usage::START_RESERVE_BYTES;
+    use crate::tuning::START_RESERVE_BYTES;
 
     #[test]
     fn a_node_that_is_left_behind_keeps_the_space_for_a_compaction() {

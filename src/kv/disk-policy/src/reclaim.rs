@@ -22,29 +22,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::garbage::MIN_GARBAGE_BYTES;
+use crate::tuning::{MAX_COPY_LOG_BYTES, MIN_GARBAGE_BYTES, RECLAIM_GRACE};
 use crate::{DiskLevel, LocalDisk};
 use kvorum_types::{KeyRange, ShardId};
-
-/// The pause between two rounds.
-pub const PAUSE: Duration = Duration::from_millis(500);
-/// Transactions and consumers have this long to finish with old versions.
-pub const GRACE: Duration = Duration::from_secs(5);
-/// The deletions that free a full disk may continue after it accepts writes again. So the rounds continue for this long
-/// while the space is low.
-pub const FOLLOW_UP: Duration = Duration::from_secs(600);
-/// A follower with a full disk needs a snapshot if it doesn't advance for this long. One that is freeing space advances once
-/// in each of its rounds, and a round waits for up to 15 s.
-pub const STALL_TIME: Duration = Duration::from_secs(20);
-/// While a replica is copied to another node, its log can't be shrunk. On a full disk, a copy is restarted if it keeps more
-/// log than this. Smaller ones continue, because they move data away.
-const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 
 /// Determines which steps of a round may run.
 #[derive(Clone, Copy)]
 pub struct Urgency {
     pub level: DiskLevel,
-    /// Whether the last [follow-up](Self::begins_follow_up) began less than [`FOLLOW_UP`] ago.
+    /// Whether the last [follow-up](Self::begins_follow_up) began less than `RECLAIM_FOLLOW_UP` ago.
     pub is_following_up: bool,
 }
 
@@ -113,7 +99,7 @@ pub fn is_worth_freeing(expired_bytes: u64) -> bool {
 /// Returns the pause after a search that has found too little history. A search reads the whole history, and the next round
 /// repeats it. Without a pause, the node would spend all its time on searching.
 pub fn pause_after_search(search_time: Duration) -> Duration {
-    GRACE.min(search_time * 4)
+    RECLAIM_GRACE.min(search_time * 4)
 }
 
 /// One compaction of the whole store, in steps of a replica. It frees the space of older deletions, and of replicas that have

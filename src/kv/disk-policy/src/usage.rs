@@ -1,15 +1,8 @@
 //! One measurement of a disk, and the thresholds that follow from it.
 
+use crate::tuning::{DELETION_BATCH_BYTES, START_RESERVE_BYTES};
 use crate::{FIX, MIB};
 use kvorum_health::{Problem, ProblemKind};
-
-/// The part of the reserve that a running node keeps for its next start.
-pub(crate) const START_RESERVE_BYTES: u64 = 8 * MIB;
-/// The space for one batch of deletions, which copies its small values to the log and to the history. A leader has this
-/// much [above the space that it keeps](DiskUsage::kept_bytes) unless its deletions are paused.
-pub(crate) const DELETION_BATCH_BYTES: u64 = 4 * MIB;
-/// A node starts only if it can write a file of this size.
-pub const START_PROBE_BYTES: u64 = MIB;
 
 /// Limits the store's write buffers, which must fit on a disk that has just become full.
 pub fn max_write_buffer_bytes(table_file_bytes: u64) -> u64 {

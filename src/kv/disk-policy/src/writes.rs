@@ -11,14 +11,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::FIX;
-use crate::local_disk::MEASUREMENT_INTERVAL;
+use crate::tuning::{DELETION_RETRY_PAUSE, MEASUREMENT_INTERVAL};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{BatchStep, Error, NodeId, Operation, Result, ShardDescriptor, TxnWrite};
-
-/// A node that has stopped must not block writes, so its last report expires.
-pub const REPORT_TTL: Duration = Duration::from_secs(5);
-const DELETION_PAUSE: Duration = Duration::from_millis(250);
 
 /// What a write means for a full disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -134,7 +130,7 @@ impl FullDisk {
                 "the disk of node {node} is full, and deletions must wait until the node has freed space. \
                  This attempt wrote nothing: retry. If this continues, free or add disk space"
             ))
-            .retry_after(DELETION_PAUSE)),
+            .retry_after(DELETION_RETRY_PAUSE)),
             SpaceNeed::Temporary => Ok(()),
         }
     }

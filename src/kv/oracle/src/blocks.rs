@@ -5,16 +5,9 @@
 //! *raise* the ceiling, the leader proposes a higher one, and may use it once that log entry has been applied.
 
 use super::PhysicalMs;
+use crate::tuning::{CEILING_AHEAD_MS, MIN_RAISE_MS, RAISE_WHEN_LEFT_MS};
 use kvorum_types::Timestamp;
 
-/// A new ceiling is at least this many milliseconds ahead of the physical time.
-pub const CEILING_AHEAD_MS: u64 = 5000;
-/// The ceiling is raised when it is less than this many milliseconds ahead of the physical time.
-pub const RAISE_WHEN_LEFT_MS: u64 = 2500;
-/// A new ceiling is at least this many milliseconds above the last allocated timestamp. This matters if the
-/// timestamps are ahead of the clock, which can happen because each new leader starts at the old ceiling. The
-/// value is small, because each new leader can move the time ahead by this much.
-const MIN_RAISE_MS: u64 = 4;
 /// The highest possible ceiling. The oracle never allocates [`Timestamp::MAX`].
 const MAX_CEILING: Timestamp = Timestamp::MAX.prev();
 
@@ -73,7 +66,7 @@ impl Oracle {
 
     /// Returns the ceiling to propose, or `None` if it does not have to be raised.
     ///
-    /// The ceiling must be raised if it is less than [`RAISE_WHEN_LEFT_MS`] ahead of the physical time, if
+    /// The ceiling must be raised if it is less than `RAISE_WHEN_LEFT_MS` ahead of the physical time, if
     /// the last allocated timestamp is close to it, or if an allocation has failed. Propose one raise at a
     /// time: until a raise has been applied, this function continues to return a ceiling.
     pub fn next_ceiling(&self, now: PhysicalMs) -> Option<Timestamp> {

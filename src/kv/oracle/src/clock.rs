@@ -1,9 +1,7 @@
 //! The physical clock: combines a wall clock that may jump with a monotonic clock that has no date.
 
+use crate::tuning::MAX_CLOCK_JUMP_MS;
 use kvorum_types::Timestamp;
-
-/// The largest forward jump of the wall clock that is accepted, in milliseconds. Larger jumps are ignored.
-pub const MAX_JUMP_MS: u64 = 60 * 60 * 1000;
 
 /// Milliseconds since 2025-01-01 UTC, like the physical part of a [`Timestamp`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -29,7 +27,7 @@ pub struct ClockReading {
 /// A clock that returns max(wall clock, start time + monotonic time since the start).
 ///
 /// If the wall clock jumps back, this clock keeps running. If the wall clock jumps forward by more than
-/// [`MAX_JUMP_MS`], this clock ignores the jump. It is probably wrong, and could not be undone later, because
+/// `MAX_CLOCK_JUMP_MS`, this clock ignores the jump. It is probably wrong, and could not be undone later, because
 /// timestamps must never decrease.
 ///
 /// All wall clock arguments are Unix milliseconds; monotonic times are milliseconds of any clock that never
@@ -66,7 +64,7 @@ impl PhysicalClock {
         // up and exceed the limit, for example if a machine sleeps every night and its monotonic clock stops.
         let expected = self.last.physical_ms_at(monotonic_ms).max(since_start);
         let jump = wall.saturating_sub(expected);
-        let ignored = jump > MAX_JUMP_MS;
+        let ignored = jump > MAX_CLOCK_JUMP_MS;
         let now = if ignored {
             expected
         } else {

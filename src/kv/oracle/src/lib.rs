@@ -24,10 +24,11 @@
 mod blocks;
 mod clock;
 mod majority;
+pub mod tuning;
 
 #[cfg(test)]
 mod tests;
 
-pub use blocks::{CEILING_AHEAD_MS, CeilingTooLow, Oracle, RAISE_WHEN_LEFT_MS, cluster_start};
-pub use clock::{ClockReading, MAX_JUMP_MS, OracleClock, PhysicalClock, PhysicalMs};
-pub use majority::{ClockComparison, ClockSample, MAX_CLOCK_OFFSET_MS};
+pub use blocks::{CeilingTooLow, Oracle, cluster_start};
+pub use clock::{ClockReading, OracleClock, PhysicalClock, PhysicalMs};
+pub use majority::{ClockComparison, ClockSample};

@@ -13,14 +13,12 @@
 //!
 //! A majority does not help if all wall clocks jump together, for example because of a faulty time server. So each
 //! node also reports a *steady* time, which ignores large jumps. A clock *has jumped* if its two times differ by more than
-//! `MAX_JUMP_MS`. The result never exceeds the latest steady time of a clock that has not jumped.
+//! `MAX_CLOCK_JUMP_MS`. The result never exceeds the latest steady time of a clock that has not jumped.
 
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_JUMP_MS, PhysicalMs};
-
-/// Clocks that differ by at most this many milliseconds agree.
-pub const MAX_CLOCK_OFFSET_MS: u64 = 5000;
+use super::PhysicalMs;
+use crate::tuning::{MAX_CLOCK_JUMP_MS, MAX_CLOCK_OFFSET_MS};
 
 /// The clock of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,7 +65,7 @@ impl ClockComparison {
             walls_unix_ms.push(sample.wall_unix_ms);
             earliest_ms = earliest_ms.min(sample.steady_ms);
             let wall = PhysicalMs::from_unix_ms(sample.wall_unix_ms);
-            let has_jumped = wall.0.abs_diff(sample.steady_ms) > MAX_JUMP_MS;
+            let has_jumped = wall.0.abs_diff(sample.steady_ms) > MAX_CLOCK_JUMP_MS;
             if !has_jumped {
                 latest_unjumped_ms = latest_unjumped_ms.max(Some(sample.steady_ms));
             }

@@ -21,17 +21,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::cluster::ClusterLoad;
-use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use super::replicas::{self, RULES, ReplicaChange};
 use super::{ClusterView, PlacementAction, PlacementDecision, PlacementReason, PlacementShard};
-
-/// No slices are split off once automatic splits have added this number of shards for each node.
-const MAX_SHARDS_PER_NODE: usize = 2;
-/// Busy neighbours are merged if more of their requests use both, because the boundary then adds almost half to their work.
-/// This is three times the limit for a split, so the merged shard is not split there again.
-const MERGE_CROSSING_PERCENT: u64 = 15;
-/// A write costs the nodes about as much as this many reads.
-const READS_PER_WRITE: u64 = 3;
+use crate::tuning;
 
 /// Compares the number of shards that automatic splits have added with its limit.
 fn compare_with_limit(cluster: &ClusterLoad<'_>, view: &ClusterView) -> std::cmp::Ordering {
@@ -40,7 +32,7 @@ fn compare_with_limit(cluster: &ClusterLoad<'_>, view: &ClusterView) -> std::cmp
         .iter()
         .filter(|shard| shard.is_automatic)
         .count();
-    added.cmp(&(MAX_SHARDS_PER_NODE * cluster.staying_nodes))
+    added.cmp(&(tuning::MAX_SHARDS_PER_NODE * cluster.staying_nodes))
 }
 
 /// Returns the splits for load, busiest shard first. They end when there is a loaded shard for each node.
@@ -72,9 +64,9 @@ pub(super) fn load_splits(
 fn load_split(shard: &PlacementShard, nodes: usize) -> Option<PlacementDecision> {
     let busy_percent = shard.busy_percent;
     let reads_per_s = shard.reads_per_s;
-    let reason = if busy_percent > MAX_BUSY_PERCENT {
+    let reason = if busy_percent > tuning::MAX_BUSY_PERCENT {
         PlacementReason::ShardLoad { busy_percent }
-    } else if reads_per_s > MAX_READS_PER_S && nodes > shard.voters.len() {
+    } else if reads_per_s > tuning::MAX_READS_PER_S && nodes > shard.voters.len() {
         PlacementReason::ShardReads { reads_per_s }
     } else {
         return None;
@@ -338,11 +330,11 @@ pub(super) fn costly_crossing(left: &PlacementShard, right: &PlacementShard) -> 
         (left.writes_per_s + right.writes_per_s).saturating_sub(right.crossing_per_s);
     let reads_per_s = left.reads_per_s + right.reads_per_s;
     let percent = crossing_percent(right.crossing_per_s, writes_per_s, reads_per_s);
-    (percent > MERGE_CROSSING_PERCENT).then_some(percent)
+    (percent > tuning::MERGE_CROSSING_PERCENT).then_some(percent)
 }
 
 /// Returns the share of the transactions that cross a key, as a percentage of the work for all reads and writes.
 pub fn crossing_percent(crossing_per_s: u64, writes_per_s: u64, reads_per_s: u64) -> u64 {
-    let work = writes_per_s + reads_per_s / READS_PER_WRITE;
+    let work = writes_per_s + reads_per_s / tuning::READS_PER_WRITE;
     (crossing_per_s * 100 / work.max(1)).min(100)
 }

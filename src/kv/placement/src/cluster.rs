@@ -11,12 +11,13 @@
 
 use std::collections::BTreeMap;
 
-use super::disk::{self, FULL_PERCENT};
+use super::disk;
 use super::proximity::OracleProximity;
 use super::sizes::SizeLimits;
 use super::{
     ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard,
 };
+use crate::tuning::{DISK_BALANCE_PERCENT, DISK_FULL_PERCENT};
 use kvorum_types::NodeId;
 
 /// A node and its load. Planned changes count as if they were already complete.
@@ -205,7 +206,7 @@ impl<'a> ClusterLoad<'a> {
             && self
                 .nodes
                 .get(&id)
-                .is_some_and(|load| load.can_receive(shard, disk::BALANCE_PERCENT))
+                .is_some_and(|load| load.can_receive(shard, DISK_BALANCE_PERCENT))
     }
 
     pub(super) fn replicas(&self, id: NodeId) -> usize {
@@ -276,7 +277,7 @@ impl<'a> ClusterLoad<'a> {
         let others = self
             .nodes
             .values()
-            .filter(|load| load.can_receive(shard, FULL_PERCENT));
+            .filter(|load| load.can_receive(shard, DISK_FULL_PERCENT));
         staying.chain(others.map(|load| load.node.id))
     }
 
@@ -293,7 +294,7 @@ impl<'a> ClusterLoad<'a> {
         shard: &PlacementShard,
         leaving: Option<NodeId>,
     ) -> Option<NodeId> {
-        self.best_candidate_below(FULL_PERCENT, shard, leaving)
+        self.best_candidate_below(DISK_FULL_PERCENT, shard, leaving)
     }
 
     /// Like [`best_candidate`](Self::best_candidate), but ignores nodes whose disks would be filled beyond

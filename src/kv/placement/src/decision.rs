@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::disk::RELIEVE_PERCENT;
+use crate::tuning::{DISK_RELIEVE_PERCENT, MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use kvorum_types::{NodeId, ShardId};
 
 /// What the driver should do with a shard.
@@ -122,7 +122,9 @@ pub enum PlacementReason {
     /// Two replicas are in one zone, although another zone has none.
     #[display("nodes {node} and {other} are in the same zone, and another zone has no replica")]
     SharedZone { node: NodeId, other: NodeId },
-    #[display("the disk of node {node} is {percent} % full, but the limit is {RELIEVE_PERCENT} %")]
+    #[display(
+        "the disk of node {node} is {percent} % full, but the limit is {DISK_RELIEVE_PERCENT} %"
+    )]
     DiskAlmostFull { node: NodeId, percent: u64 },
     /// A node has at least two replicas more than another one.
     #[display("node {from} has {from_replicas} replicas, but node {to} has {to_replicas}")]
@@ -186,11 +188,3 @@ pub enum PlacementReason {
     #[display("{percent} % of the requests are transactions that use both shards")]
     CrossingTransactions { percent: u64 },
 }
-
-/// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.
-/// Each of these steps handles one write after the other, and so can't use more than one core.
-pub const MAX_BUSY_PERCENT: u64 = 60;
-
-/// A shard is split if its leader receives more reads per second than this, and if there are nodes without a
-/// replica of the shard. In a smaller cluster, all nodes already serve its reads.
-pub const MAX_READS_PER_S: u64 = 50_000;

@@ -10,29 +10,16 @@
 //! Because of the gap between 70 % and 80 %, replicas don't move back and forth.
 
 use super::{PlacementNode, PlacementShard};
+use crate::tuning::{
+    DISK_FULL_PERCENT, INSTALL_DIVISOR, MAX_INSTALL_BYTES, MIN_INSTALL_BYTES, NEW_LOG_BYTES,
+};
 use kvorum_types::{Error, Result};
-
-/// A replica that only improves the balance must not fill a node beyond this.
-pub(super) const BALANCE_PERCENT: u64 = 70;
-/// Above this, replicas move to other nodes.
-pub(super) const RELIEVE_PERCENT: u64 = 80;
-/// No new replica may fill a node beyond this.
-pub(super) const FULL_PERCENT: u64 = 90;
-
-/// The space for the Raft log of a new replica, but at most a tenth of the capacity: a node that is short of space
-/// shrinks its log.
-const LOG_BYTES: u64 = 64 << 20;
-/// An installation copies and compacts one range after the other, and a range is a 32nd of the replica. So an eighth of
-/// the replica is counted twice, within these limits.
-const INSTALL_DIVISOR: u64 = 8;
-const MIN_INSTALL_BYTES: u64 = 16 << 20;
-const MAX_INSTALL_BYTES: u64 = 128 << 20;
 
 /// Returns the space that a node needs to receive a replica.
 fn needed_bytes(node: &PlacementNode, shard: &PlacementShard) -> u64 {
     let log_bytes = node
         .capacity_bytes
-        .map_or(LOG_BYTES, |capacity| LOG_BYTES.min(capacity / 10));
+        .map_or(NEW_LOG_BYTES, |capacity| NEW_LOG_BYTES.min(capacity / 10));
     let replica_bytes = shard.replica_bytes();
     let install_bytes = (replica_bytes / INSTALL_DIVISOR)
         .clamp(MIN_INSTALL_BYTES, MAX_INSTALL_BYTES)
@@ -68,13 +55,13 @@ pub fn check_space(node: &PlacementNode, shard: &PlacementShard) -> Result<()> {
 
 /// Returns why the node is too full for a new replica of the shard, or `None` if the replica fits.
 pub(super) fn space_obstacle(node: &PlacementNode, shard: &PlacementShard) -> Option<String> {
-    if percent_with(node, node.store_bytes, shard) <= FULL_PERCENT {
+    if percent_with(node, node.store_bytes, shard) <= DISK_FULL_PERCENT {
         return None;
     }
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     Some(format!(
         "node {} is too full for a replica of shard {}: it uses {} MiB, and the replica needs {} MiB, but the \
-         limit is {FULL_PERCENT} % of {} MiB",
+         limit is {DISK_FULL_PERCENT} % of {} MiB",
         node.id,
         shard.id,
         mib(node.store_bytes),

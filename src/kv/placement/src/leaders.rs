@@ -5,14 +5,8 @@ use std::collections::BTreeMap;
 
 use super::cluster::ClusterLoad;
 use super::{PlacementReason, PlacementShard};
+use crate::tuning::{MIN_LOAD_GAP_PER_S, TOLERATED_LEADER_PERCENT};
 use kvorum_types::NodeId;
-
-/// How many more shards a node may lead than another one, as a percentage of the average number of shards
-/// that a node leads. A difference of one shard is always allowed.
-const TOLERATED_PERCENT: usize = 20;
-
-/// The minimum difference between two nodes, in requests per second, that triggers load balancing.
-const MIN_LOAD_GAP_PER_S: u64 = 2_000;
 
 /// The possible transfers: for each leader, the nodes that can take over one of its shards. Each of these
 /// nodes is listed with one such shard.
@@ -213,7 +207,7 @@ fn load_per_s(shard: &PlacementShard) -> u64 {
 fn min_difference(cluster: &ClusterLoad<'_>) -> usize {
     let nodes = cluster.available().count();
     let leaders: usize = cluster.available().map(|id| cluster.leaders(id)).sum();
-    let tolerated = leaders * TOLERATED_PERCENT / (nodes * 100).max(1);
+    let tolerated = leaders * TOLERATED_LEADER_PERCENT / (nodes * 100).max(1);
     (tolerated + 1).max(2)
 }
 

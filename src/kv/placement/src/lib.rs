@@ -47,18 +47,18 @@ mod redundancy;
 mod replicas;
 mod sizes;
 mod stop;
+pub mod tuning;
 mod view;
 
 #[cfg(test)]
 mod tests;
 
 pub use boundaries::crossing_percent;
-pub use decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 pub use decision::{PlacementAction, PlacementDecision, PlacementReason};
 pub use decommission::check_decommission;
 pub use disk::{check_space, rebuild_obstacle};
 pub use moves::{PlannedMove, is_move_unfinished};
-pub use planner::{MAX_SPLITS, MAX_TRANSFERS, plan, plan_rebalance};
+pub use planner::{plan, plan_rebalance};
 pub use policy::{MAX_REPLICAS, PlacementPolicy};
 pub use redundancy::{Redundancy, UnderReplicatedShard, tolerated_failures, wanted_replicas};
 pub use stop::stop_obstacle;

@@ -15,13 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::cluster::{ClusterLoad, why_replace};
 use super::replicas::{REDUNDANCY_RULES, ReplicaChange, next_repair};
 use super::{ClusterView, PlacementPolicy, PlacementReason, PlacementShard};
+use crate::tuning::{MIN_MOVE_WAIT_MS, MOVE_WAIT_MS_PER_MIB};
 use kvorum_types::NodeId;
-
-/// A move waits at least this long for its receiver. That covers the restart of a process.
-const MIN_WAIT_MS: u64 = 30_000;
-/// A larger copy is worth a longer wait, up to the grace period. This is the time for repeating the copy at 1 MiB/s, so
-/// waiting is the cheaper choice even on a slow link.
-const WAIT_MS_PER_MIB: u64 = 1000;
 
 /// A change that adds a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -45,7 +40,7 @@ pub fn is_move_unfinished(
     let Some(receiver) = view.nodes.iter().find(|node| node.id == add) else {
         return false;
     };
-    let wait_ms = MIN_WAIT_MS + WAIT_MS_PER_MIB * (shard.replica_bytes() >> 20);
+    let wait_ms = MIN_MOVE_WAIT_MS + MOVE_WAIT_MS_PER_MIB * (shard.replica_bytes() >> 20);
     shard.learners.contains(&add)
         && shard.failed.is_none_or(|failed| failed.add != Some(add))
         && why_replace(receiver, policy).is_none()

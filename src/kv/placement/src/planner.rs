@@ -25,15 +25,9 @@ use super::{
     ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy,
     PlacementReason, PlacementShard,
 };
+use crate::tuning::{MAX_SPLITS, MAX_TRANSFERS};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{NodeId, ShardId};
-
-/// The maximum number of leadership transfers in one plan. Each transfer interrupts the shard's writes for a
-/// moment.
-pub const MAX_TRANSFERS: usize = 8;
-
-/// The maximum number of shards that are split at the same time.
-pub const MAX_SPLITS: usize = 4;
 
 /// Decides which replicas and leaders should move, and which shards should be split or merged. The most urgent
 /// decisions come first. The result contains at most one decision for each shard, and depends only on the

@@ -20,15 +20,8 @@
 use std::collections::BTreeMap;
 
 use super::{ClusterView, PlacementShard};
+use crate::tuning;
 use kvorum_types::{NodeId, ShardId};
-
-/// A node is far from the oracle if a round trip takes at least this long.
-const FAR_ROUND_TRIP_MS: u64 = 5;
-/// The limits for the total load of the leaders near the oracle.
-const MAX_REQUESTS_PER_S: u64 = 20_000;
-const MAX_TOTAL_BUSY_PERCENT: u64 = 60;
-/// Leaders move to the oracle only if the load could grow by this factor.
-const HEADROOM: u64 = 4;
 
 pub(super) struct OracleProximity {
     /// The known round trips between the oracle and the nodes.
@@ -50,7 +43,7 @@ impl OracleProximity {
         let is_far = |id: NodeId| {
             round_trips_ms
                 .get(&id)
-                .is_some_and(|ms| *ms >= FAR_ROUND_TRIP_MS)
+                .is_some_and(|ms| *ms >= tuning::FAR_ROUND_TRIP_MS)
         };
         let has_far_nodes = round_trips_ms.keys().any(|id| is_far(*id));
         let requests_per_s: u64 = view
@@ -61,14 +54,15 @@ impl OracleProximity {
         let busy_percent: u64 = view.shards.iter().map(|shard| shard.busy_percent).sum();
         let writes_per_s: u64 = view.shards.iter().map(|shard| shard.writes_per_s).sum();
         let fits = |per_s: u64, factor: u64| {
-            per_s <= MAX_REQUESTS_PER_S / factor && busy_percent <= MAX_TOTAL_BUSY_PERCENT / factor
+            per_s <= tuning::MAX_TOTAL_REQUESTS_PER_S / factor
+                && busy_percent <= tuning::MAX_TOTAL_BUSY_PERCENT / factor
         };
         // The load of a shard is unknown for some seconds after its leader has moved away because of this load.
         let is_unmeasured = |shard: &PlacementShard| {
             shard.requests_per_s.is_none() && shard.leader.is_some_and(is_far)
         };
         let attracts_leaders =
-            fits(requests_per_s, HEADROOM) && !view.shards.iter().any(is_unmeasured);
+            fits(requests_per_s, tuning::ORACLE_HEADROOM) && !view.shards.iter().any(is_unmeasured);
         Self {
             round_trips_ms,
             has_far_nodes,
@@ -82,13 +76,13 @@ impl OracleProximity {
         self.round_trips_ms
             .get(&id)
             .copied()
-            .filter(|ms| *ms >= FAR_ROUND_TRIP_MS)
+            .filter(|ms| *ms >= tuning::FAR_ROUND_TRIP_MS)
     }
 
     pub(super) fn is_near(&self, id: NodeId) -> bool {
         self.round_trips_ms
             .get(&id)
-            .is_some_and(|ms| *ms < FAR_ROUND_TRIP_MS)
+            .is_some_and(|ms| *ms < tuning::FAR_ROUND_TRIP_MS)
     }
 
     /// Returns whether balancing may move the leadership of a shard to the node `to`. The oracle itself stays, because

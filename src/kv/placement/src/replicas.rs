@@ -14,8 +14,8 @@
 use std::cmp::Reverse;
 
 use super::cluster::{ClusterLoad, majority};
-use super::disk::{BALANCE_PERCENT, RELIEVE_PERCENT};
 use super::{PlacementReason, PlacementShard};
+use crate::tuning::{DISK_BALANCE_PERCENT, DISK_RELIEVE_PERCENT};
 use kvorum_types::NodeId;
 
 /// A change of a shard's replicas. If both `add` and `remove` are `None`, it completes an interrupted change.
@@ -298,7 +298,7 @@ fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Optio
 /// Moves a replica away from a node whose disk is almost full.
 fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let is_almost_full =
-        |id: &NodeId| shard.replica_bytes() > 0 && cluster.disk_percent(*id) > RELIEVE_PERCENT;
+        |id: &NodeId| shard.replica_bytes() > 0 && cluster.disk_percent(*id) > DISK_RELIEVE_PERCENT;
     for node in movable_voters(cluster, shard).filter(is_almost_full) {
         // A node frees the space of a removed replica only after some time. Without `stays_fuller`, the node would
         // lose all of its replicas in the meantime.
@@ -317,7 +317,7 @@ fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Re
 }
 
 /// Returns the best target for an optional move of the replica on `from`. Skips nodes that would exceed
-/// [`BALANCE_PERCENT`].
+/// [`DISK_BALANCE_PERCENT`].
 ///
 /// The move never increases the number of replicas that share a zone, so [`spread_over_zones`] never reverses
 /// it.
@@ -326,7 +326,7 @@ fn balancing_target(
     shard: &PlacementShard,
     from: NodeId,
 ) -> Option<NodeId> {
-    let to = cluster.best_candidate_below(BALANCE_PERCENT, shard, Some(from))?;
+    let to = cluster.best_candidate_below(DISK_BALANCE_PERCENT, shard, Some(from))?;
     keeps_zones(cluster, shard, from, to).then_some(to)
 }
 

@@ -8,19 +8,7 @@
 //! Sizes are estimates, so each limit keeps a distance from the limit of the rule that could reverse its effect.
 
 use super::{ClusterView, PlacementPolicy, PlacementShard};
-
-/// Estimates omit the rows that are still in memory, so smaller sizes than this can't be told apart.
-const RESOLUTION_BYTES: u64 = 32 << 20;
-/// A shard is split above this percentage of a share.
-const SPLIT_PERCENT: u64 = 180;
-/// Two shards are merged below this percentage of a share.
-const MERGE_PERCENT: u64 = 150;
-/// A replica moves if two nodes differ by more than this percentage of the average node.
-const MOVE_PERCENT: u64 = 10;
-/// A slice is split off if two nodes differ by more than this percentage of the average node.
-const SLICE_PERCENT: u64 = 16;
-/// A shard below this percentage of the average node doesn't matter for the balance.
-const TINY_PERCENT: u64 = 2;
+use crate::tuning;
 
 pub(super) struct SizeLimits {
     max_shard_bytes: u64,
@@ -38,7 +26,7 @@ impl SizeLimits {
         let nodes = nodes.max(1) as u64;
         let replicas = u64::from(policy.replicas);
         let share_bytes = view.shards.iter().map(|shard| shard.bytes).sum::<u64>() / nodes;
-        let resolution_bytes = (policy.max_shard_bytes / 128).clamp(1, RESOLUTION_BYTES);
+        let resolution_bytes = (policy.max_shard_bytes / 128).clamp(1, tuning::RESOLUTION_BYTES);
         Self {
             max_shard_bytes: policy.max_shard_bytes,
             resolution_bytes,
@@ -56,20 +44,20 @@ impl SizeLimits {
     /// Returns the size of a share if the shard is so much larger that it should be split.
     pub(super) fn exceeded_share(&self, shard: &PlacementShard) -> Option<u64> {
         self.share_bytes
-            .filter(|share_bytes| shard.bytes > share_bytes * SPLIT_PERCENT / 100)
+            .filter(|share_bytes| shard.bytes > share_bytes * tuning::SPLIT_PERCENT / 100)
     }
 
     pub(super) fn allows_merge(&self, bytes: u64) -> bool {
         bytes < self.max_shard_bytes / 4
             && self
                 .share_bytes
-                .is_none_or(|share_bytes| bytes < share_bytes * MERGE_PERCENT / 100)
+                .is_none_or(|share_bytes| bytes < share_bytes * tuning::MERGE_PERCENT / 100)
     }
 
     /// Returns whether a replica should move between two nodes whose weights differ by `gap_bytes`. A move that
     /// reverses the gap must at least halve it.
     pub(super) fn is_worth_moving(&self, shard: &PlacementShard, gap_bytes: u64) -> bool {
-        let is_gap_large = gap_bytes > self.node_bytes * MOVE_PERCENT / 100;
+        let is_gap_large = gap_bytes > self.node_bytes * tuning::MOVE_PERCENT / 100;
         // One node loses the weight and the other gains it, so the gap changes by twice the weight. A weight of 3/4 of
         // the gap leaves half of the gap, in the other direction.
         is_gap_large && 4 * self.weight(shard) <= 3 * gap_bytes
@@ -78,10 +66,10 @@ impl SizeLimits {
     /// Returns the size of the smallest slice. Moving a slice closes a gap of twice its size, so this is half of the
     /// smallest gap for which a slice is split off.
     pub(super) fn min_slice_bytes(&self) -> u64 {
-        (self.node_bytes * SLICE_PERCENT / 200).max(2 * self.resolution_bytes)
+        (self.node_bytes * tuning::SLICE_PERCENT / 200).max(2 * self.resolution_bytes)
     }
 
     pub(super) fn is_tiny(&self, shard: &PlacementShard) -> bool {
-        shard.bytes < (self.node_bytes * TINY_PERCENT / 100).max(self.resolution_bytes / 2)
+        shard.bytes < (self.node_bytes * tuning::TINY_PERCENT / 100).max(self.resolution_bytes / 2)
     }
 }

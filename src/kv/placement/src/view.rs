@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use super::moves::PlannedMove;
+use crate::tuning::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// The state of a cluster at one moment.

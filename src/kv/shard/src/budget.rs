@@ -17,14 +17,12 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 
+use crate::tuning::{MAX_SMALL_KEYS, MIN_LARGER_BUDGET_BYTES};
 use kvorum_rows::engine::{Family, RowIter, View, is_not_cached};
 use kvorum_types::{
     BudgetExceeded, BudgetKind, Direction, Error, KeyRange, Operation, Result, Timestamp, limits,
 };
 
-/// Commands with more keys don't begin with the small budget.
-const MAX_SMALL_KEYS: usize = 32;
-const MIN_LARGER_BYTES: usize = 1024 * 1024;
 /// The most that writing a key adds to the size of the request: the replaced version, and the headers of all rows.
 const WRITTEN_BYTES_PER_KEY: usize = limits::MAX_INLINE_VALUE_BYTES + 512;
 
@@ -77,13 +75,13 @@ impl CommandBudget {
         if keys <= MAX_SMALL_KEYS && expected_bytes <= Self::SMALL.written_bytes {
             return Self::SMALL;
         }
-        Self::for_bytes(expected_bytes.max(MIN_LARGER_BYTES))
+        Self::for_bytes(expected_bytes.max(MIN_LARGER_BUDGET_BYTES))
     }
 
     /// Returns the budget for the next attempt.
     pub fn larger(self) -> Self {
         Self::for_bytes(if self.is_small() {
-            MIN_LARGER_BYTES
+            MIN_LARGER_BUDGET_BYTES
         } else {
             self.written_bytes * 8
         })

@@ -18,14 +18,11 @@ use std::collections::BTreeMap;
 
 use super::ShardState;
 use super::changes::{changelogs, contains, merge_scans, rows_of};
+use crate::tuning::CHANGELOG_SAMPLE_ROWS;
 use kvorum_rows::changelog_row::ChangelogValue;
 use kvorum_rows::engine::View;
 use kvorum_rows::shard_history;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
-
-/// The size of all changes after a timestamp is estimated from this number of rows in each changelog. A single
-/// row is not sufficient: if it was written long after its commit timestamp, the estimate is too low.
-const COMPARED_ROWS: usize = 64;
 
 /// Returns the approximate number of changes in a shard after a timestamp. Changes from before a split are counted even
 /// if their keys are now in the other shard. Changes that were applied after `state` was read are not counted.
@@ -93,7 +90,7 @@ pub fn change_bytes_after(
     let mut sizes = BTreeMap::new();
     for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
         let mut size_bytes = 0;
-        for row in rows_of(view, changelog, after, state.closed).take(COMPARED_ROWS) {
+        for row in rows_of(view, changelog, after, state.closed).take(CHANGELOG_SAMPLE_ROWS) {
             let (_, value) = row?;
             let later = changelog
                 .totals
@@ -155,10 +152,10 @@ impl Remainder {
                 continue;
             }
 
-            // Use the largest size after one of the first rows; see `COMPARED_ROWS`.
+            // Use the largest size after one of the first rows; see `CHANGELOG_SAMPLE_ROWS`.
             let mut size_bytes = 0;
             let rows = rows_of(view, changelog, after, state.closed);
-            for (position, row) in rows.take(COMPARED_ROWS).enumerate() {
+            for (position, row) in rows.take(CHANGELOG_SAMPLE_ROWS).enumerate() {
                 let (key, value) = row?;
                 let later = changelog
                     .totals

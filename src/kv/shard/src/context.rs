@@ -11,16 +11,13 @@ use super::budget::CommandMeter;
 use super::entry_rows::StagedVersion;
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::RangeValidation;
+use crate::tuning::DELETION_STEP_BYTES;
 use kvorum_rows::engine::{Overlay, View};
 use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::{
     BudgetExceeded, BudgetKind, Error, KeyRange, Refusal, RequestId, Result, ShardId, Timestamp,
     TxnId, limits,
 };
-
-/// A command writes about this much for the deletions of a committed transaction. It then delays other commands only
-/// briefly, and fits on a full disk.
-pub(super) const DELETION_STEP_BYTES: usize = 768 * 1024;
 
 /// The shards that the commands of a batch have created and absorbed.
 #[derive(Clone, Default)]

@@ -25,20 +25,11 @@ use super::expiry::of_row;
 use super::page::{PageRequest, ScanPage, scan_page};
 use super::participant::lock;
 use super::read::{ReadAttempt, ResolvedTxns};
+use crate::tuning::{MAX_COUNTED_KEYS, MAX_SPAN_CHANGES, MAX_SPANS_BYTES};
 use kvorum_rows::changelog_row::ChangelogValue;
 use kvorum_rows::engine::{Family, View};
 use kvorum_rows::{mvcc, shard_history};
 use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp};
-
-/// The number of keys in a new span.
-pub const SPAN_KEYS: usize = 1024;
-/// The maximum number of keys that are scanned for one page, not including tombstones. If a page takes too long, the
-/// client abandons it and starts again at another replica.
-pub(super) const MAX_SCANNED_KEYS: usize = 16 * SPAN_KEYS;
-/// The maximum number of changes with which spans are corrected.
-const MAX_CHANGES: u64 = 200_000;
-/// The limit for the spans of a replica.
-const MAX_SPANS_BYTES: usize = 4 * 1024 * 1024;
 
 /// The number of keys in a range at a timestamp.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -150,7 +141,7 @@ impl CountPage {
 struct ScannedGap {
     /// The part of the gap that the scan has read.
     span: CountedSpan,
-    /// How much the scan counts towards [`MAX_SCANNED_KEYS`].
+    /// How much the scan counts towards [`MAX_COUNTED_KEYS`].
     work_keys: usize,
     /// The keys that have expired, but are not deleted yet. The span includes them, but the count must not.
     expired_keys: u64,
@@ -168,7 +159,7 @@ pub struct KeyCounter<'a> {
     pub complete_after: Timestamp,
     pub at: Timestamp,
     pub resolved: &'a ResolvedTxns,
-    /// [`SPAN_KEYS`], except in tests.
+    /// `SPAN_KEYS`, except in tests.
     pub span_keys: usize,
 }
 
@@ -177,7 +168,7 @@ impl KeyCounter<'_> {
     /// There are none if this call has learned nothing new, so that the replica keeps those that it has.
     ///
     /// Walks through the range from its start. Where a known span begins, adds its number of keys. Elsewhere, scans the
-    /// *gap* up to the next known span. The page ends early at a lock, or after `MAX_SCANNED_KEYS`.
+    /// *gap* up to the next known span. The page ends early at a lock, or after `MAX_COUNTED_KEYS`.
     ///
     /// # Errors
     ///
@@ -196,7 +187,7 @@ impl KeyCounter<'_> {
         let mut spans = Vec::new();
         let mut scanned_keys = 0;
         let mut expired_keys = 0;
-        while scanned_keys < MAX_SCANNED_KEYS
+        while scanned_keys < MAX_COUNTED_KEYS
             && let Some(start) = page.next.clone()
         {
             if let Some(span) = known.next_if(|span| span.range.start == start) {
@@ -262,12 +253,12 @@ impl KeyCounter<'_> {
         }
     }
 
-    /// Returns how much a scan counts towards [`MAX_SCANNED_KEYS`].
+    /// Returns how much a scan counts towards [`MAX_COUNTED_KEYS`].
     fn work_of(&self, scanned: &ScanPage) -> usize {
         // A scan that ends early, for example after many tombstones, has done the work of a whole page.
         let ended_early = scanned.next.is_some() && scanned.rows.len() < self.span_keys;
         if ended_early {
-            MAX_SCANNED_KEYS
+            MAX_COUNTED_KEYS
         } else {
             self.span_keys
         }
@@ -353,7 +344,7 @@ impl KeyCounter<'_> {
     fn period_to_replay(&self, spans: &[CountedSpan]) -> Result<RangeInclusive<Timestamp>> {
         // A change costs about as much as scanning two keys.
         let total_keys: u64 = spans.iter().map(|span| span.keys).sum();
-        let max_changes = MAX_CHANGES.min(total_keys / 2);
+        let max_changes = MAX_SPAN_CHANGES.min(total_keys / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
 
         let mut oldest = self.at;

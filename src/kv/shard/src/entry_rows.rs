@@ -21,13 +21,12 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::participant::{lock, lock_row};
+use crate::tuning::MAX_PACKED_TXN_ROWS_BYTES;
 use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
 use kvorum_rows::engine::{BatchEntry, Family, View, WriteBatch, WrittenRows, encode_writes};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, Result};
 
-/// If the locks and records of an entry are larger, they are mostly values, and are not packed.
-const MAX_PACKED_TXN_ROWS_BYTES: usize = 1024 * 1024;
 /// No batch packs this much. The limit only keeps a damaged entry from allocating more.
 const MAX_PACKED_BYTES: usize = 64 * 1024 * 1024;
 

@@ -39,6 +39,7 @@ use super::entry_rows::{EntryRows, StagedVersion};
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::ActiveValidations;
 use super::{ShardEntry, ShardState, StateChange, changes, invariants};
+use crate::tuning::{BATCH_SHARE_BYTES, MAX_EXPECTED_KEYS, ROW_COST_BYTES};
 use kvorum_rows::engine::{BatchEntry, Family, LayeredView, Overlay, View, WrittenRows};
 use kvorum_rows::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
@@ -47,13 +48,6 @@ use kvorum_types::{
     TxnListItem, TxnOutcome,
 };
 
-/// Once the small commands of a batch have read or written this much, the remaining ones are deferred. The same
-/// applies to the other commands, so that neither kind can use up the share of the other.
-const BATCH_SHARE_BYTES: usize = 4 * 1024 * 1024;
-/// Reading a row counts towards `BATCH_SHARE_BYTES` with this amount.
-const ROW_COST_BYTES: usize = 256;
-/// A batch allocates memory for at most this many keys in advance.
-const MAX_EXPECTED_KEYS: usize = 1024;
 /// The size of a changelog row without its key.
 const CHANGELOG_ROW_BYTES: usize = 48;
 

@@ -57,6 +57,7 @@ mod ranges;
 mod read;
 mod single;
 mod state;
+pub mod tuning;
 
 #[cfg(test)]
 mod tests;
@@ -70,26 +71,23 @@ pub use changes::{ChangesPage, ChangesPagePlan, ChangesRequest, span_of};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
 pub use constraints::WriteConstraints;
-pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
+pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter};
 pub use entry_rows::EntryRows;
 pub use entry_summary::{EntrySummary, prepared_write};
 pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
-pub use page::{
-    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ScanPage, scan_page,
-    scan_page_as, scan_short_page,
-};
+pub use page::{PageRequest, ScanPage, scan_page, scan_page_as, scan_short_page};
 pub use participant::status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status,
     unfinished_txns,
 };
 pub use range_validation::RangeValidation;
-pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
+pub use ranges::parts::{SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::size::{RangeSize, estimate_size};
 pub use ranges::split_key::{
-    MAX_CROSSING_PERCENT, next_key_of_txn, request_span, split_key_for_load, split_key_for_size,
+    next_key_of_txn, request_span, split_key_for_load, split_key_for_size,
 };
 pub use read::{
     ReadAttempt, ResolvedTxns, TxnVisibility, check_in_history, check_readable, read_key,

@@ -12,22 +12,12 @@ use super::TxnCounts;
 use super::participant::lock;
 use super::participant::lock_row::StoredLock;
 use super::read::{KeyRead, LockEffect, ReadAttempt, ResolvedTxns, lock_effect};
+use crate::tuning::{MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_BYTES, MAX_SHORT_PAGE_ROWS};
 use kvorum_rows::engine::View;
 use kvorum_rows::mvcc::{self, VersionRow, VersionScan};
 use kvorum_types::{
     Direction, Error, KeyRange, Lock, PageRows, Record, RecordMetadata, Result, Timestamp, limits,
 };
-
-/// The maximum number of keys that are examined for one page. A page may therefore end early, possibly
-/// without rows, if it contains many deleted keys or keys that were written after its timestamp.
-pub const MAX_EXAMINED_ROWS: usize = 50_000;
-
-/// The maximum number of keys, and of locks, that [`scan_short_page`] examines.
-pub const MAX_SHORT_PAGE_ROWS: usize = 256;
-const MAX_SHORT_PAGE_BYTES: usize = 128 * 1024;
-
-/// The maximum number of blocking transactions that are reported for one page.
-pub const MAX_PAGE_LOCKS: usize = 256;
 
 /// A request for a page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,7 +86,7 @@ pub struct ScanPage<R = Vec<(Bytes, Record)>> {
     pub rows: R,
     /// The position at which the scan continues, or `None` if the range is complete. For a forward scan it is
     /// the start of the remaining range, for a reverse scan its end. A page may have no rows and still not be
-    /// the last one (see [`MAX_EXAMINED_ROWS`]).
+    /// the last one (see `MAX_EXAMINED_ROWS`).
     pub next: Option<Bytes>,
     /// The latest expiry of the keys that were left out because they have expired.
     #[serde(skip)]
@@ -107,7 +97,7 @@ pub struct ScanPage<R = Vec<(Bytes, Record)>> {
 }
 
 /// Reads a page of a scan, and treats locks in the same way as [`read_key`](super::read_key). The memory use depends on the
-/// page and not on the length of the range. Reports one lock for each transaction, at most [`MAX_PAGE_LOCKS`].
+/// page and not on the length of the range. Reports one lock for each transaction, at most `MAX_PAGE_LOCKS`.
 ///
 /// # Errors
 ///

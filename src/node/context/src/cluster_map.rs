@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 use crate::NodeContext;
 use crate::calls;
 use crate::candidates::{CallTimeout, Candidates};
+use crate::tuning::CLUSTER_MAP_TIMEOUT;
 use kvorum_multiraft::Group;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::Protobuf;
@@ -28,8 +29,6 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Direction, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
 };
-
-const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Returns all shards in key order, each with its leader. If the leader is unknown, its ID is 0.
 ///
@@ -266,7 +265,7 @@ async fn from_another_node(context: &NodeContext) -> Vec<v1::Placement> {
 
     let candidates = Candidates {
         nodes: multiraft.peers().ids(),
-        limit: CallTimeout::Each(CALL_TIMEOUT),
+        limit: CallTimeout::Each(CLUSTER_MAP_TIMEOUT),
         follow_hints: false,
     };
     match candidates

@@ -12,6 +12,7 @@ pub mod security;
 // The node and its replicas.
 pub mod leader_tasks;
 mod node_context;
+mod tuning;
 
 // Calls to other nodes.
 pub mod calls;

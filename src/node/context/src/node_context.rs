@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::calls;
+use crate::tuning::SYSTEM_OPERATION_TIMEOUT;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_replica::clocks::PeerClocks;
 use kvorum_replica::local_replicas::LocalReplicas;
@@ -15,8 +16,6 @@ use kvorum_types::{
     ClusterId, ClusterVersion, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome,
     RequestId, Result, ShardId,
 };
-
-const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node's place in its cluster. It keeps the store open, so background tasks refer to it only weakly.
 pub struct NodeContext {

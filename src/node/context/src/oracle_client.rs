@@ -15,20 +15,12 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::calls::{self, TimestampRequest};
 use crate::candidates::{CallTimeout, Candidates, unless_replaced};
+use crate::tuning::{ORACLE_ALLOCATE_TIMEOUT, ORACLE_CANDIDATE_TIMEOUT, ORACLE_LEADER_TIMEOUT};
 use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, MultiRaft};
 use kvorum_pacing::Backoff;
 use kvorum_replica::oracle_server::OracleServer;
 use kvorum_replica::timestamps::{Allocation, TimestampSource};
 use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId};
-
-/// The time limit for a request to the oracle if the leader of the system shard is known.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
-/// The time limit for allocating timestamps at the request of another node. After this time, the other node
-/// no longer waits for the reply.
-const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for a request to each node if the leader of the system shard is unknown. It covers two round trips,
-/// because the leader then asks a majority.
-const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct OracleClient {
@@ -103,9 +95,9 @@ impl OracleClient {
         // With a single candidate, such as the known leader, no time must be saved for trying others.
         let is_only_candidate = nodes.len() == 1;
         let timeout = if is_only_candidate {
-            LEADER_TIMEOUT
+            ORACLE_LEADER_TIMEOUT
         } else {
-            CANDIDATE_TIMEOUT
+            ORACLE_CANDIDATE_TIMEOUT
         };
         let candidates = Candidates {
             nodes,
@@ -159,7 +151,8 @@ impl OracleClient {
         let oracle = self.local().ok_or_else(no_oracle)?;
         // Limit the time: without a majority, the allocation would never complete.
         let allocation =
-            tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
+            tokio::time::timeout(ORACLE_ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count))
+                .await;
         allocation.map_err(|_| {
             Error::unavailable("the timestamp oracle has not heard from a majority in time")
         })?

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::NodeConfig;
+use crate::tuning::{CA_WARNING_DAYS, CERTIFICATE_RELOAD_INTERVAL, CERTIFICATE_WARNING_DAYS};
 use kvorum_access::{NODE_USER, ROOT_USER};
 use kvorum_gateway::audit::AuditLog;
 use kvorum_health::{Problem, ProblemKind};
@@ -17,11 +18,7 @@ use kvorum_types::{Error, Result};
 /// The name of the audit log in the data directory.
 pub const DEFAULT_AUDIT_LOG: &str = "audit.log";
 
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const CERTIFICATE_WARNING_DAYS: u32 = 14;
-/// A new CA has to be installed on all nodes and clients, so its warning comes earlier.
-const CA_WARNING_DAYS: u32 = 60;
 
 /// The default is a node without TLS. Cheap to clone.
 #[derive(Clone, Default)]
@@ -105,7 +102,7 @@ impl NodeSecurity {
         let Some(acceptor) = self.acceptor else {
             return;
         };
-        let mut timer = AlignedTimer::new(RELOAD_INTERVAL);
+        let mut timer = AlignedTimer::new(CERTIFICATE_RELOAD_INTERVAL);
         publish_expiry(&acceptor);
         while stopping.run_until_cancelled(timer.tick()).await.is_some() {
             let reloaded = acceptor.reload();

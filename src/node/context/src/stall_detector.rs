@@ -13,33 +13,14 @@
 //! forwards the *direct* ones: those that it has received from the nodes that they describe.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::tuning;
 use kvorum_types::NodeId;
-
-/// The interval of the timer that detects stalls, if there was a stall in the last [`WINDOW`].
-const TICK: Duration = Duration::from_millis(10);
-/// The interval of the timer that detects stalls, in milliseconds, if there was no stall in the last
-/// [`WINDOW`]. It is longer than [`TICK`] to save CPU time on idle nodes. It is chosen at random from this
-/// range for each tick, because regular pauses could otherwise always fall between two ticks.
-const QUIET_TICK_MS: Range<u64> = 50..100;
-/// The interval of the timer if no other node has received reports recently, because all shards hibernate.
-const IDLE_TICK: Duration = Duration::from_secs(1);
-/// Delays of the timer up to this limit are not counted as stalls, because they are normal for a scheduler.
-const MIN_STALL: Duration = Duration::from_millis(10);
-/// The length of the period for which stalls are measured.
-const WINDOW: Duration = Duration::from_secs(2);
-/// A node is slow if it was stalled for more than this share of the window, in permille.
-const SLOW_PERMILLE: u32 = 200;
-/// A node is reported as slow only if it was stalled for at least `BETTER_FACTOR` times as long as the best
-/// node. If all nodes are equally slow, clients should not avoid any of them.
-const BETTER_FACTOR: u32 = 2;
-const REPORT_TTL: Duration = Duration::from_secs(3);
 
 /// Measures the stalls of this process. The caller passes the current time, so that tests can simulate it.
 #[derive(Default, Debug)]
@@ -52,17 +33,17 @@ struct StallDetector {
 
 impl StallDetector {
     /// Records how late the timer has fired, and returns the time of the next tick. The interval until then
-    /// is `quiet_tick` if there are no recent stalls, otherwise [`TICK`].
+    /// is `quiet_tick` if there are no recent stalls, otherwise `STALL_TICK`.
     fn tick(&mut self, now: Instant, quiet_tick: Duration) -> Instant {
         if let Some(due) = self.due {
             let late = now.saturating_duration_since(due);
-            if late > MIN_STALL {
+            if late > tuning::MIN_STALL {
                 self.recent.push_back((now, late));
             }
         }
 
         while let Some((ended_at, _)) = self.recent.front()
-            && now.saturating_duration_since(*ended_at) > WINDOW
+            && now.saturating_duration_since(*ended_at) > tuning::STALL_WINDOW
         {
             self.recent.pop_front();
         }
@@ -70,7 +51,7 @@ impl StallDetector {
         let interval = if self.recent.is_empty() {
             quiet_tick
         } else {
-            TICK
+            tuning::STALL_TICK
         };
         let due = now + interval;
         self.due = Some(due);
@@ -81,16 +62,17 @@ impl StallDetector {
     fn permille(&self, now: Instant) -> u32 {
         let mut stalled = Duration::ZERO;
         for (ended_at, stall) in &self.recent {
-            if now.saturating_duration_since(*ended_at) <= WINDOW {
+            if now.saturating_duration_since(*ended_at) <= tuning::STALL_WINDOW {
                 stalled += *stall;
             }
         }
-        let permille = stalled.min(WINDOW).as_millis() * 1000 / WINDOW.as_millis();
+        let permille =
+            stalled.min(tuning::STALL_WINDOW).as_millis() * 1000 / tuning::STALL_WINDOW.as_millis();
         u32::try_from(permille).unwrap_or(1000)
     }
 }
 
-/// For each node, the share of the last [`WINDOW`] for which it was stalled, in permille.
+/// For each node, the share of the last `STALL_WINDOW` for which it was stalled, in permille.
 pub type StallReports = Vec<(NodeId, u32)>;
 
 #[derive(Clone, Copy)]
@@ -104,7 +86,7 @@ struct StallReport {
 
 impl StallReport {
     fn is_fresh(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.received_at) <= REPORT_TTL
+        now.saturating_duration_since(self.received_at) <= tuning::STALL_REPORT_TTL
     }
 }
 
@@ -138,10 +120,10 @@ impl NodeHealth {
     /// Returns the interval of the timer if there are no recent stalls.
     fn quiet_tick(&self) -> Duration {
         match *self.reports_sent_at.lock() {
-            Some(sent_at) if sent_at.elapsed() <= REPORT_TTL => {
-                Duration::from_millis(rand::random_range(QUIET_TICK_MS))
+            Some(sent_at) if sent_at.elapsed() <= tuning::STALL_REPORT_TTL => {
+                Duration::from_millis(rand::random_range(tuning::QUIET_TICK_MS))
             }
-            _ => IDLE_TICK,
+            _ => tuning::IDLE_TICK,
         }
     }
 
@@ -198,7 +180,7 @@ impl NodeHealth {
     }
 }
 
-/// Returns the slow nodes. A slow node exceeds [`SLOW_PERMILLE`], and was stalled at least [`BETTER_FACTOR`]
+/// Returns the slow nodes. A slow node exceeds `SLOW_PERMILLE`, and was stalled at least `BETTER_FACTOR`
 /// times as long as the best node.
 fn slow_among(reports: &StallReports) -> Vec<NodeId> {
     let shares = reports.iter().map(|(_, permille)| *permille);
@@ -206,7 +188,7 @@ fn slow_among(reports: &StallReports) -> Vec<NodeId> {
 
     let mut slow = Vec::new();
     for &(node, permille) in reports {
-        if permille > SLOW_PERMILLE && best <= permille / BETTER_FACTOR {
+        if permille > tuning::SLOW_PERMILLE && best <= permille / tuning::BETTER_FACTOR {
             slow.push(node);
         }
     }
@@ -229,6 +211,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::tuning::{QUIET_TICK_MS, SLOW_PERMILLE, STALL_TICK, STALL_WINDOW};
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -241,10 +224,13 @@ mod tests {
         let mut busy = StallDetector::default();
         for round in 0..40 {
             for tick in 0..5 {
-                paused.tick(start + ms(round * 100 + tick * 10), TICK);
+                paused.tick(start + ms(round * 100 + tick * 10), STALL_TICK);
             }
             for tick in 0..10 {
-                busy.tick(start + ms(round * 100 + tick * 10 + tick % 2 * 7), TICK);
+                busy.tick(
+                    start + ms(round * 100 + tick * 10 + tick % 2 * 7),
+                    STALL_TICK,
+                );
             }
         }
         let now = start + ms(4_000);
@@ -255,7 +241,7 @@ mod tests {
         );
         assert_eq!(busy.permille(now), 0);
         assert_eq!(
-            paused.permille(now + WINDOW * 2),
+            paused.permille(now + STALL_WINDOW * 2),
             0,
             "old stalls are forgotten"
         );
@@ -311,7 +297,7 @@ mod tests {
             start + ms(210),
             "39 ms late"
         );
-        let later = start + ms(200) + WINDOW + ms(1);
+        let later = start + ms(200) + STALL_WINDOW + ms(1);
         detector.due = Some(later);
         assert_eq!(
             detector.tick(later, quiet_tick),

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 use std::sync::Weak;
-use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::NodeLifecycle;
+use crate::tuning::CONSUMER_LAG_INTERVAL;
 use kvorum_client::sink::SinkReport;
 use kvorum_context::leader_tasks::next_tick;
 use kvorum_member::measurements::{LagHistory, LagSource, now_unix_ms};
@@ -15,11 +15,9 @@ use kvorum_replica::system_cache::SystemCache;
 use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_types::Result;
 
-const INTERVAL: Duration = Duration::from_secs(5);
-
 /// Updates the metrics until the node stops.
 pub async fn run(node: Weak<NodeLifecycle>, stopping: CancellationToken) {
-    let mut timer = AlignedTimer::new(INTERVAL);
+    let mut timer = AlignedTimer::new(CONSUMER_LAG_INTERVAL);
     // The names of the consumers in the last report. If a consumer is missing from the next report, its
     // metrics are set to NaN.
     let mut reported = HashSet::new();

@@ -11,12 +11,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
 use crate::identity;
+use crate::tuning::DISCARDED_WRITES_INTERVAL;
 use kvorum_definitions::records::backed_up_records;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::Member;
@@ -28,8 +28,6 @@ use kvorum_types::{Error, Result};
 
 const DIRECTORY: &str = "discarded";
 const REPORTED_PREFIX: &str = "follower-";
-/// How often a node that reports files checks whether an operator has removed them.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the replicas of a member save the writes that they discard. Call this before they are started. Returns the task
 /// that reports the files.
@@ -67,7 +65,7 @@ async fn report(member: Weak<Member>, data_dir: PathBuf, saved: Arc<Notify>) {
         if is_clear {
             saved.notified().await;
         } else {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(DISCARDED_WRITES_INTERVAL).await;
         }
     }
 }

@@ -6,15 +6,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use crate::tuning::{HANDOVER_TIMEOUT, TOTAL_HANDOVER_TIMEOUT};
 use kvorum_context::candidates::{CallTimeout, Candidates};
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_types::{NodeId, Result};
-
-/// The time limit for transferring the leadership to one voter. After this time, the next voter is tried.
-const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time limit for all transfers together. Shards that are not transferred in time elect new leaders, as
-/// after a crash.
-const TOTAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// For each shard that this node leads, transfers the leadership to another voter, which must be alive and up
 /// to date.
@@ -22,7 +17,7 @@ pub async fn transfer_all(multiraft: &MultiRaft) {
     let mut led = multiraft.groups();
     led.retain(|group| group.leadership().token().is_some());
     let all = join_all(led.into_iter().map(transfer));
-    match tokio::time::timeout(TOTAL_TIMEOUT, all).await {
+    match tokio::time::timeout(TOTAL_HANDOVER_TIMEOUT, all).await {
         Ok(results) => {
             let shards = results.iter().filter(|transferred| **transferred).count();
             if shards > 0 {
@@ -40,7 +35,7 @@ async fn transfer(group: Arc<Group>) -> bool {
     voters.retain(|voter| *voter != group.node());
     let first = group.id().0 as usize % voters.len().max(1);
     voters.rotate_left(first);
-    transfer_to_any(&group, voters, TRANSFER_TIMEOUT)
+    transfer_to_any(&group, voters, HANDOVER_TIMEOUT)
         .await
         .is_ok()
 }

@@ -38,3 +38,4 @@ mod running_member;
 pub mod secured;
 pub mod status;
 pub mod store;
+mod tuning;

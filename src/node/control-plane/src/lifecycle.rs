@@ -24,6 +24,9 @@ use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::running_member::{NodeResources, RunningMember};
 use crate::status;
 use crate::store::OpenStore;
+use crate::tuning::{
+    CLOSE_POLL_INTERVAL, CLOSE_TIMEOUT, FIRST_RAISE_TIMEOUT, VERSION_POLL_INTERVAL,
+};
 use kvorum_client::Client;
 use kvorum_context::config::NodeConfig;
 use kvorum_context::memory_budget::MemoryBudget;
@@ -36,12 +39,6 @@ use kvorum_protocol::{convert, internal::v1 as internal, v1};
 use kvorum_requests::FeatureEntry;
 use kvorum_requests::admission::RequestAdmission;
 use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeRecord, Result};
-
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// For this time after it has joined, a node expects that the version of its cluster is about to be raised.
-const FIRST_RAISE_TIMEOUT: Duration = Duration::from_secs(8);
-const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the metrics and the log of the process. The argument is the current status of the node.
 pub type DiagnosticsSource =

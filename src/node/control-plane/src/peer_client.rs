@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 
+use crate::tuning::{ADOPT_TIMEOUT, CONNECT_TIMEOUT, JOIN_TIMEOUT, PROBE_TIMEOUT};
 use kvorum_protocol::convert;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{
@@ -11,11 +12,6 @@ use kvorum_protocol::internal::v1::{
 };
 use kvorum_tls::Connector;
 use kvorum_types::{ClusterVersion, Error, NodeId, NodeRecord, Result, SupportedVersions};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn connect(
     connector: &Connector,

@@ -18,11 +18,11 @@
 //! In a merge, one shard *absorbs* its neighbour. It takes over the neighbour's rows where they are, without a copy.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use crate::tuning::DATA_CHECK_INTERVAL;
 use kvorum_context::oracle_client::OracleClient;
 use kvorum_member::Member;
 use kvorum_multiraft::{Group, NewShard, RemovalVote};
@@ -31,9 +31,6 @@ use kvorum_platform::task;
 use kvorum_replica::oracle_server::OracleServer;
 use kvorum_replica::replica::{Replica, ReplicaContext};
 use kvorum_types::{Error, KeyRange, Result, ShardId};
-
-/// How often the manager checks whether a new replica has received its data.
-const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct ReplicaManager {
     member: Arc<Member>,

@@ -1,15 +1,12 @@
 //! Describes the health of a node's replicas to operators.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use crate::tuning::DISK_STALLED_AFTER;
 use kvorum_health::{Problem, ProblemKind, QUORUM_FIX, node_down};
 use kvorum_multiraft::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage};
 use kvorum_rows::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{NodeId, ShardId};
-
-/// A node counts as stuck if one operation on its disk is this late.
-const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) const WAIT_FIX: &str =
     "stop no other node until `kvorum status --watch` shows that this one is ready";
@@ -107,7 +104,7 @@ fn slow_disk(operation: OverdueOperation) -> Problem {
         operation.kind,
         DiskOperation::StoreWrite | DiskOperation::StoreSync
     );
-    let is_stalled = operation.delay >= STALLED_AFTER && !may_be_compacting;
+    let is_stalled = operation.delay >= DISK_STALLED_AFTER && !may_be_compacting;
     let kind = if is_stalled {
         ProblemKind::Stalled
     } else {
@@ -201,6 +198,8 @@ pub fn of_damage(node: NodeId, damage: &NodeDamage) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -247,7 +246,7 @@ mod tests {
     #[test]
     fn a_store_that_may_be_compacting_needs_no_restart() {
         for kind in [DiskOperation::StoreWrite, DiskOperation::StoreSync] {
-            let delay = STALLED_AFTER;
+            let delay = DISK_STALLED_AFTER;
             let problem = slow_disk(OverdueOperation { kind, delay });
             assert_eq!(problem.kind, ProblemKind::SlowDisk);
             assert_eq!(problem.fix, COMPACTION_FIX);

@@ -30,9 +30,8 @@ use kvorum_context::security::NodeSecurity;
 use kvorum_context::{calls, cluster_map, stall_detector};
 use kvorum_member::Member;
 use kvorum_member::internal_rows::InternalRows;
-use kvorum_multiraft::{
-    ELECTION_INTERVAL, Group, INDEX_BYTES_PER_ENTRY, MultiRaft, MultiRaftConfig, Timing,
-};
+use kvorum_multiraft::tuning::ELECTION_INTERVAL;
+use kvorum_multiraft::{Group, INDEX_BYTES_PER_ENTRY, MultiRaft, MultiRaftConfig, Timing};
 use kvorum_permissions::DelegatedClients;
 use kvorum_platform::{ByteSemaphore, task};
 use kvorum_reads::closed_timestamp_updates;

@@ -10,8 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// An address may have this many connections for each one that is still free.
-const CONNECTIONS_PER_FREE_ONE: usize = 15;
+use crate::tuning::CONNECTIONS_PER_FREE_ONE;
 
 /// The open connections of one or several ports. Clones share them.
 #[derive(Clone)]

@@ -9,13 +9,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::overload::QuotaPermit;
+use crate::tuning::CONNECTION_WINDOW_BYTES;
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, Reservation};
 use kvorum_tls::RemotePeer;
 use kvorum_types::Result;
-
-/// The data that a client can send on all streams of a connection before the node reads it. h2 0.4.20 also derives from it
-/// how many small frames may be unread: one for each 512 bytes. It closes a connection that has more.
-pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// The state that all calls of a connection share.
 pub struct ConnectionInfo {

@@ -25,6 +25,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::connection_counts::{ConnectionCounts, CountedConnection};
 use crate::connection_info::ConnectionInfo;
 use crate::http2::{Http2Filter, PREFACE};
+use crate::tuning::{CONNECTION_WARNING_INTERVAL, PREFACE_TIMEOUT, TCP_KEEP_ALIVE};
 use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_platform::net::{TcpListener, TcpStream};
@@ -32,15 +33,7 @@ use kvorum_tls::{Acceptor, HttpVersion, ServerStream};
 
 /// The memory for the buffers of a connection without calls.
 pub const CONNECTION_BYTES: usize = 48 * 1024;
-/// The operating system closes a connection whose client accepts no data for this time. That frees the pieces of
-/// responses that the HTTP server has already taken.
-#[cfg(target_os = "linux")]
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The idle time after which TCP checks that a client still exists.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = PREFACE.len();
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits for the next connection that gets a slot. It holds the slot until it is dropped.
 pub async fn accept(
@@ -299,9 +292,9 @@ fn open_stream(
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    stream.set_user_timeout(WRITE_TIMEOUT)?;
+    stream.set_user_timeout(crate::tuning::WRITE_TIMEOUT)?;
     // HTTP/1 has no pings, so only TCP can notice that the client of an idle connection has disappeared.
-    stream.set_keepalive(KEEP_ALIVE)?;
+    stream.set_keepalive(TCP_KEEP_ALIVE)?;
     stream.set_nodelay(true)
 }
 
@@ -327,10 +320,10 @@ struct WarningThrottles {
 }
 
 impl WarningThrottle {
-    /// Takes the permission to log one warning. Returns `false` if it was already taken within `WARNING_INTERVAL`.
+    /// Takes the permission to log one warning. Returns `false` if it was already taken within `CONNECTION_WARNING_INTERVAL`.
     fn try_take(&self) -> bool {
         let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL);
+        let is_due = last.is_none_or(|last| last.elapsed() > CONNECTION_WARNING_INTERVAL);
         if is_due {
             *last = Some(Instant::now());
         }

@@ -5,13 +5,11 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::tuning::{MAX_STORE_FILES, TARGET_FILES};
+
 /// The maximum number of connections. The actual limit is lower if the process can open only a few files, or has little
 /// memory.
 const MAX_CONNECTIONS: usize = 16 * 1024;
-/// The limit on open files that a node requests from the operating system.
-const TARGET_FILES: u64 = 64 * 1024;
-/// The maximum number of open files of the store.
-const MAX_STORE_FILES: usize = 1024;
 
 /// How the process's limit on open files is divided between the store and connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -10,12 +10,11 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::tuning::MIN_COMPRESSED_BYTES;
 use crate::work::run_work;
 use kvorum_memory::{CallMemory, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_types::{Error, Result};
 
-/// Compressing a smaller response is not worth its CPU time.
-pub const MIN_COMPRESSED_BYTES: usize = 4 * 1024;
 const ENCODER_BYTES: usize = 512 * 1024;
 /// The memory for the decoder of a body: its window, its output, and the three optional fields of gzip's header.
 const DECODER_BYTES: usize = 384 * 1024;

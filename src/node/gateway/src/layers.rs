@@ -22,6 +22,7 @@ use tower::{Service, ServiceBuilder, service_fn};
 
 use crate::call::{CallHead, GatewayNode};
 use crate::gzip;
+use crate::tuning::MIN_COMPRESSED_BYTES;
 use kvorum_memory::CallMemory;
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -184,7 +185,7 @@ pub const ONLY_GZIP: &str = "this compression is not supported. Nothing was done
 async fn compress_response(response: Response<Body>) -> Response<Body> {
     // A streamed response has no exact size, and is not compressed.
     let size_bytes = response.size_hint().exact().unwrap_or(0);
-    if size_bytes < gzip::MIN_COMPRESSED_BYTES as u64 {
+    if size_bytes < MIN_COMPRESSED_BYTES as u64 {
         return response;
     }
     // Errors and static files need no credentials, so they must stay cheap.

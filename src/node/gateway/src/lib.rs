@@ -26,6 +26,7 @@ mod connection_info;
 mod connections;
 mod gzip;
 mod route;
+pub mod tuning;
 
 mod call;
 mod messages;
@@ -52,7 +53,7 @@ pub use messages::{
     frame,
 };
 pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};
-pub use port::{PortSettings, STREAM_WINDOW_BYTES, serve};
+pub use port::{PortSettings, serve};
 pub use responses::InFlightResponses;
 pub use route::{
     AccessPolicy, CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RulesFreshness,
@@ -62,4 +63,4 @@ pub use service::{
     GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into,
     default_to_header_id, refuse_request_id, request_id, required, status,
 };
-pub use work::{LIGHT_WORK_BYTES, run_work};
+pub use work::run_work;

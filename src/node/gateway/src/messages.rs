@@ -7,7 +7,6 @@
 //! too slowly. `GrpcDialect` has the errors and settings that differ between APIs.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use futures::StreamExt;
@@ -21,16 +20,12 @@ use tonic::body::Body;
 use crate::connection_info::ConnectionInfo;
 use crate::gzip;
 use crate::route::Rejection;
+use crate::tuning::{MESSAGE_TIMEOUT, MIN_PROGRESS_BYTES, PROGRESS_INTERVAL};
 use kvorum_memory::{CallMemory, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_types::{Error, Result};
 
 /// The size of the header of a gRPC message: a flag for compression, and the length.
 pub const FRAME_HEADER_BYTES: usize = 5;
-/// The time within which a message must arrive, once it has begun. It starts again while the message makes progress.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// While memory is short, a large message must arrive at a rate of at least `MIN_PROGRESS_BYTES` in this time.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const MIN_PROGRESS_BYTES: usize = 256 * 1024;
 
 pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 

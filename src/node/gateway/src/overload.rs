@@ -14,13 +14,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::tuning::{MAX_OVERLOAD_PAUSE, MIN_OVERLOAD_PAUSE, RETRY_SPACING};
 use kvorum_memory::{CallMemory, MemoryAccount};
 use kvorum_types::{Error, Result};
-
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-/// Clients add jitter, and must still have time for a retry before the default deadline.
-const MAX_PAUSE: Duration = Duration::from_secs(3);
-const RETRY_SPACING: Duration = Duration::from_micros(500);
 
 /// The maximum number of logins in progress, including those whose request has not arrived yet.
 const MAX_LOGINS: u32 = 1024;
@@ -150,7 +146,8 @@ impl ConcurrencyLimit {
 
     fn next_pause(&self, now: Instant) -> Duration {
         let mut last_retry = self.last_retry.lock();
-        *last_retry = (*last_retry + RETRY_SPACING).clamp(now + MIN_PAUSE, now + MAX_PAUSE);
+        *last_retry =
+            (*last_retry + RETRY_SPACING).clamp(now + MIN_OVERLOAD_PAUSE, now + MAX_OVERLOAD_PAUSE);
         *last_retry - now
     }
 }
@@ -200,6 +197,9 @@ mod tests {
             [pauses_ms[0], pauses_ms[1000], pauses_ms[9999]],
             [50, 550, 3000]
         );
-        assert_eq!(limit.next_pause(now + MAX_PAUSE), MIN_PAUSE);
+        assert_eq!(
+            limit.next_pause(now + MAX_OVERLOAD_PAUSE),
+            MIN_OVERLOAD_PAUSE
+        );
     }
 }

@@ -15,19 +15,14 @@ use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 
 use crate::call::CallHead;
-use crate::connection_info::CONNECTION_WINDOW_BYTES;
 use crate::connections::{self, ConnectionLimiter, IncomingConnection};
 use crate::layers::{self, PortHandler, PortService};
+use crate::tuning::{CONNECTION_WINDOW_BYTES, MIN_CANCELLED_STREAMS, STREAM_WINDOW_BYTES};
 use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
 use kvorum_tls::{Acceptor, HttpVersion};
 
-/// The default for [`PortSettings::stream_window_bytes`].
-pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const MAX_HEADERS_BYTES: u32 = 16 * 1024;
-/// h2 closes a connection if too many calls are cancelled before the node has accepted them. Clients cancel each call
-/// whose deadline passes, so a short stall of the node is enough. A port tolerates this many, or as many as may run at once.
-const MIN_CANCELLED_STREAMS: u32 = 4096;
 
 #[derive(Clone)]
 pub struct PortSettings {

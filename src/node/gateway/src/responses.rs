@@ -19,15 +19,10 @@ use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use crate::tuning::{RESPONSE_PIECE_BYTES, SHORTAGE_TIMEOUT, UNREAD_TIMEOUT};
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_protocol::convert;
 use kvorum_types::Error;
-
-const PIECE_BYTES: usize = 64 * 1024;
-/// A response is cancelled if its client reads nothing for this time.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Replaces [`UNREAD_TIMEOUT`] while the node is short of memory for other calls.
-const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The responses that a node is sending.
 #[derive(Default)]
@@ -141,7 +136,7 @@ impl InFlightResponse {
         let message = self.count(message);
         self.call.release_charges();
 
-        if message.len() <= PIECE_BYTES {
+        if message.len() <= RESPONSE_PIECE_BYTES {
             return self.hand_out(message);
         }
         self.rest = message;
@@ -149,10 +144,10 @@ impl InFlightResponse {
         self.hand_out(piece)
     }
 
-    /// Removes up to [`PIECE_BYTES`] from the front of `rest`, and returns them with their own memory reservation.
+    /// Removes up to [`RESPONSE_PIECE_BYTES`] from the front of `rest`, and returns them with their own memory reservation.
     fn take_piece(&mut self) -> Bytes {
         // Copy the piece. A slice would keep the whole message in memory after a cancellation.
-        let piece_bytes = self.rest.len().min(PIECE_BYTES);
+        let piece_bytes = self.rest.len().min(RESPONSE_PIECE_BYTES);
         let piece = Bytes::copy_from_slice(&self.rest[..piece_bytes]);
         self.rest.advance(piece.len());
         if self.rest.is_empty() {
@@ -267,7 +262,7 @@ mod tests {
         let piece = body.frame().await;
         assert_eq!(
             limit.used_bytes(Purpose::Responses),
-            (1 << 20) + PIECE_BYTES
+            (1 << 20) + RESPONSE_PIECE_BYTES
         );
         let later = Instant::now() + SHORTAGE_TIMEOUT;
         assert_eq!(

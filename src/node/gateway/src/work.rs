@@ -1,10 +1,8 @@
 //! Keeps long work off the threads of the async runtime.
 
+use crate::tuning::LIGHT_WORK_BYTES;
 use kvorum_memory::CallMemory;
 use kvorum_types::{Error, Result};
-
-/// Work on up to this many bytes takes less than a millisecond, and runs on the caller's thread.
-pub const LIGHT_WORK_BYTES: usize = 256 * 1024;
 
 fn thread_count() -> usize {
     kvorum_platform::thread::parallelism().clamp(2, 8)

@@ -1,7 +1,6 @@
 //! The port of kvorum's own API: the public services, and the service between nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tonic::body::Body;
@@ -11,6 +10,7 @@ use tower::ServiceExt;
 use crate::relay::{self, is_internal};
 use crate::services::peer::PeerService;
 use crate::services::{access, changelog, cluster, kv, standard};
+use crate::tuning::KEEP_ALIVE;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
     CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, KVORUM_DIALECT, PortHandler,
@@ -23,7 +23,6 @@ use kvorum_types::Result;
 const MAX_PEER_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// The maximum number of concurrent HTTP/2 streams in one connection.
 const MAX_STREAMS: u32 = 1024;
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Returns a future that serves the port until the node stops. `methods` are those of the node's features.
 pub fn serve(

@@ -2,12 +2,13 @@
 //! only pass the call on to the `NodeLifecycle`, or to the *member*: the part of a node that exists once it is in a cluster.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::services::access::AccessService;
+use crate::tuning::MEMORY_CHECK_INTERVAL;
 use kvorum_client::Client;
 use kvorum_context::memory_budget::MemoryBudget;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
@@ -21,8 +22,6 @@ use kvorum_memory::{MemoryLimit, Purpose};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::v1;
 use kvorum_types::{ClusterId, Result};
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that all ports of a node share.
 pub struct GatewayHost {
@@ -175,7 +174,7 @@ impl GatewayNode for GatewayHost {
     reason = "a gauge is a float; sizes stay far below 2^53"
 )]
 async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponses>) {
-    let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+    let mut timer = AlignedTimer::new(MEMORY_CHECK_INTERVAL);
     while let Some(core) = core.upgrade()
         && !core.stopping.is_cancelled()
     {

@@ -8,6 +8,7 @@ mod services;
 
 mod grpc;
 mod host;
+mod tuning;
 
 pub use grpc::serve;
 pub use host::GatewayHost;

@@ -4,8 +4,6 @@
 //! Both nodes authenticate the caller and check the route. The messages are not decoded here, so only the named node
 //! checks the requests in them. A call is relayed at most once, on a connection of its own.
 
-use std::time::Duration;
-
 use futures::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
 use tonic::Status;
@@ -19,17 +17,11 @@ use kvorum_gateway::{
     admit,
 };
 
+use crate::tuning;
 use kvorum_protocol::relay::{CALLER_HEADER, CALLER_KEY_HEADER, NODE_HEADER, RELAYED_HEADER};
 use kvorum_protocol::{convert, validate};
 use kvorum_tls::Connector;
 use kvorum_types::{ClusterId, Error, NodeId, Result};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval and the timeout of pings. The client's own pings reach only this node.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
-const WINDOW_BYTES: u32 = 256 * 1024;
-/// The memory for the window and the buffers of a relayed call.
-const MEMORY_BYTES: usize = 1024 * 1024;
 
 /// Whether a call belongs to the service between nodes.
 pub fn is_internal(head: &CallHead) -> bool {
@@ -111,14 +103,14 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
 /// Connects to the named node, sends it the call, and returns its response.
 async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result<Response<Body>> {
     let endpoint = Connector::endpoint(&destination(core, &call.head)?)?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .initial_stream_window_size(WINDOW_BYTES)
+        .connect_timeout(tuning::RELAY_CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(tuning::RELAY_KEEP_ALIVE)
+        .keep_alive_timeout(tuning::RELAY_KEEP_ALIVE)
+        .initial_stream_window_size(tuning::RELAY_WINDOW_BYTES)
         // The h2 crate derives its limit for unread small frames from the connection's window, so make that large.
         // The connection has only one stream, whose window still limits the buffered bytes.
-        .initial_connection_window_size(64 * WINDOW_BYTES);
-    let memory = call.reserve_connection_buffers(MEMORY_BYTES)?;
+        .initial_connection_window_size(64 * tuning::RELAY_WINDOW_BYTES);
+    let memory = call.reserve_connection_buffers(tuning::RELAY_MEMORY_BYTES)?;
 
     let request = relayed_request(&call, body)?;
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::Member;
 use crate::system_records::SystemRecords;
+use crate::tuning::{INTERNAL_PAGE_ROWS, MAX_INTERNAL_READ_KEYS};
 use kvorum_context::cluster_map::applied_rows;
 use kvorum_context::leader_tasks::upgrade;
 use kvorum_disk_policy::writes::SpaceNeed;
@@ -31,11 +32,6 @@ use kvorum_types::{
     Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp,
     TxnPart, TxnWrite, WriteConstraint,
 };
-
-/// The maximum number of rows in a page that [`InternalRows::next`] returns.
-const PAGE_ROWS: usize = 1_000;
-/// The maximum number of keys that [`InternalRows::read`] requests from a replica at once.
-const MAX_KEYS: usize = 2_000;
 
 /// The internal rows in the replicas of this node. Cheap to clone.
 #[derive(Clone)]
@@ -173,7 +169,7 @@ impl InternalRows {
         let range = replica.group().state().descriptor.range.clone();
 
         // Read the first keys that are in this shard. If a split has just moved even the first one, its read fails.
-        let candidates = keys.iter().take(MAX_KEYS);
+        let candidates = keys.iter().take(MAX_INTERNAL_READ_KEYS);
         let in_shard = candidates.take_while(|key| range.contains(key)).count();
         let keys = &keys[..in_shard.max(1)];
         let reader = self.reads(&replica, deadline);
@@ -263,7 +259,7 @@ impl InternalRows {
         let rest = KeyRange::new(start, range.end.clone());
         let deadline = Instant::now() + timeout;
         let page = self
-            .page(rest, Direction::Forward, at, PAGE_ROWS, deadline)
+            .page(rest, Direction::Forward, at, INTERNAL_PAGE_ROWS, deadline)
             .await?;
         *from = page.next.filter(|next| range.contains(next));
         Ok(Some(page.rows))

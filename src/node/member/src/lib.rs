@@ -17,6 +17,7 @@
 pub mod internal_rows;
 pub mod measurements;
 pub mod system_records;
+pub mod tuning;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

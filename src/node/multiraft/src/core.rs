@@ -21,7 +21,7 @@ use super::keys::RecordKind;
 use super::log::cache::LogCacheBudget;
 use super::log::discarded::{DiscardContext, DiscardHandler};
 use super::log::reader::Log;
-use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
+use super::log::store::LogStore;
 use super::log::writer::LogWriter;
 use super::net::active_followers::ActiveFollowers;
 use super::net::network::NetworkFactory;
@@ -33,6 +33,7 @@ use super::storage::state_machine::{ReplicaStateMachine, RowCoordination};
 use super::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::{LogId, Timing, TypeConfig};
+use crate::tuning::DEFAULT_LOG_CACHE_BYTES;
 use kvorum_platform::ByteSemaphore;
 use kvorum_platform::{ErasedBox, task};
 use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
@@ -135,7 +136,7 @@ impl StoredReplica {
 
         // The state machine comes first, because the log store compares its log with the applied position.
         let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
-        let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
+        let log_store = LogStore::open(engine, writer, shard, DEFAULT_LOG_CACHE_BYTES)?;
         Ok(Self {
             machine,
             log_store,

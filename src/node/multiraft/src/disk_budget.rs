@@ -6,9 +6,8 @@ use openraft::EntryPayload;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use kvorum_disk_policy::budget::{
-    Budget, BudgetLimits, DiskShortage, REFUSAL_TTL, SMALL_APPEND_BYTES, out_of_space,
-};
+use kvorum_disk_policy::budget::{Budget, BudgetLimits, DiskShortage, out_of_space};
+use kvorum_disk_policy::tuning::{REFUSAL_TTL, SMALL_APPEND_BYTES};
 use kvorum_disk_policy::{DiskPressure, snapshots};
 use kvorum_raft_log::entry::{LogEntry, counted_bytes};
 use kvorum_shard::EntrySummary;

@@ -29,15 +29,12 @@ use super::hibernation::GroupActivity;
 use super::net::incoming_copy::IncomingCopy;
 use super::storage::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
+use crate::tuning::FIRST_ELECTION_PAUSE;
 use kvorum_disk_policy::budget::DiskShortage;
 use kvorum_platform::ErasedBox;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_shard::ShardState;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
-
-/// The pause after the first election attempt in a new group. Each further pause is longer by the same
-/// amount.
-const FIRST_ELECTION_PAUSE: Duration = Duration::from_millis(20);
 
 /// This node's member of a shard's Raft group. If its core fails, the core is restarted and the `Group` remains
 /// valid.

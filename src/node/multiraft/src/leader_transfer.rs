@@ -14,11 +14,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::Group;
 use crate::core::RaftCore;
+use crate::tuning::TRANSFER_LAG_ENTRIES;
 use kvorum_platform::task;
 use kvorum_types::{Error, NodeId, Result};
-
-/// Leadership can be transferred to a replica that lags by at most this many entries.
-pub(crate) const TRANSFER_LAG_ENTRIES: u64 = 1000;
 
 impl Group {
     /// Transfers the leadership to another voter that is connected and has caught up. Writes pause until the

@@ -97,6 +97,7 @@ mod suspend_detector;
 mod tests;
 mod timing;
 mod transport;
+pub mod tuning;
 mod types;
 
 pub use confirmation::LeaderReply;
@@ -104,7 +105,7 @@ pub use confirmation::vote_queries::{CarriedVotes, VoteCarrier, Votes, stored_vo
 pub use disk_budget::EntryReservation;
 pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
-pub use hibernation::{ELECTION_INTERVAL, GroupScan};
+pub use hibernation::GroupScan;
 pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
 pub use kvorum_raft_log::{
     DiskSegments, INDEX_BYTES_PER_ENTRY, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog,
@@ -112,7 +113,7 @@ pub use kvorum_raft_log::{
 pub use leadership::{LeaderToken, Leadership, ReadIndex};
 pub use log::discarded::{DiscardHandler, DiscardedEntries, DiscardedWrite};
 pub use log::reader::{Log, LogReader};
-pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
+pub use log::store::LogStore;
 pub use log::writer::LogWriter;
 pub use membership::{GroupMembers, RemovalVote};
 pub use multiraft::MultiRaft;
@@ -134,7 +135,5 @@ pub use storage::snapshot::{ReceivedSnapshot, SnapshotData};
 pub use storage::state_machine::{NewShard, ReplicaStateMachine};
 pub use stored_version::StoredVersion;
 pub use timing::Timing;
-pub use transport::{
-    CallId, Faults, FrameStream, MAX_MESSAGE_BYTES, PeerCallClass, STREAM_WINDOW_BYTES,
-};
+pub use transport::{CallId, Faults, FrameStream, MAX_MESSAGE_BYTES, PeerCallClass};
 pub use types::{ApplyResponse, TypeConfig};

@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::log::purge::last_unneeded;
 use crate::log::purge_steps::{change_files, purge};
+use crate::tuning::PURGE_TIMEOUT;
 use crate::{Group, GroupScan, MultiRaft};
 use kvorum_disk_policy::DiskPressure;
 use kvorum_disk_policy::budget::BudgetLimits;
 use kvorum_types::{NodeId, Result};
-
-/// How long [`MultiRaft::shrink_log`] waits for openraft to carry out the purges.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MultiRaft {
     /// Sets the disk space that entries and snapshots may use from now on.

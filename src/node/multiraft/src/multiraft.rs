@@ -27,12 +27,10 @@ use super::hibernation;
 use super::storage::bootstrap;
 use super::{DiscardHandler, Group, NewShard, StoredVersion, Vote};
 use crate::registry::GroupRegistry;
+use crate::tuning::CONCURRENT_STARTS;
 use kvorum_platform::reached;
 use kvorum_platform::{ErasedBox, task};
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
-
-/// The maximum number of replicas that are opened at the same time when a node starts.
-const CONCURRENT_STARTS: usize = 16;
 
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// them.

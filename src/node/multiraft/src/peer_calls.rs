@@ -84,7 +84,7 @@ impl MultiRaft {
     /// - It must accept messages of [`MAX_MESSAGE_BYTES`](super::MAX_MESSAGE_BYTES).
     /// - It must set `TCP_NODELAY` on accepted connections. Otherwise each response waits for a TCP
     ///   acknowledgement, which adds 10 ms or more per write.
-    /// - It should use a stream window of [`STREAM_WINDOW_BYTES`](super::STREAM_WINDOW_BYTES).
+    /// - It should use a stream window of [`STREAM_WINDOW_BYTES`](crate::tuning::STREAM_WINDOW_BYTES).
     /// - It should ping idle connections, so that connections to crashed nodes are closed.
     ///
     /// # Errors

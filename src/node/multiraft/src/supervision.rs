@@ -8,7 +8,6 @@
 //! crash only such a note shows which entries were acknowledged to clients.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
@@ -17,17 +16,9 @@ use tokio_util::sync::DropGuard;
 
 use super::core::RaftCore;
 use super::{Group, Leadership, TypeConfig, Vote};
+use crate::tuning::{COMMIT_NOTE_INTERVAL, CORE_STABLE_AFTER, MAX_RESTART_DELAY};
 use kvorum_pacing::Backoff;
 use kvorum_types::NodeId;
-
-/// The longest delay before a restart.
-const RESTART_MAX: Duration = Duration::from_secs(60);
-/// If a core ran for at least this long before it stopped, the delays before restarts begin at the minimum
-/// again.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// The shortest time between two commit notes. Entries that are committed during this pause are covered by the next note,
-/// which is written at its end.
-const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
 pub(super) fn spawn(group: &Arc<Group>) {
@@ -38,7 +29,7 @@ pub(super) fn spawn(group: &Arc<Group>) {
 /// Restarts the core after each failure, until the group closes. Then stops the core for good.
 async fn supervise(_ended: DropGuard, group: Arc<Group>) {
     let env = &group.env;
-    let mut backoff = Backoff::new(env.timing.restart_min, RESTART_MAX);
+    let mut backoff = Backoff::new(env.timing.restart_min, MAX_RESTART_DELAY);
     loop {
         let core = group.core();
         let started = Instant::now();
@@ -61,7 +52,7 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
         core.stop(&env.writer).await;
         drop(core);
 
-        if started.elapsed() >= STABLE_AFTER {
+        if started.elapsed() >= CORE_STABLE_AFTER {
             backoff.reset();
         }
         if !restart(&group, &mut backoff).await {

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::record::read_rules;
 use super::tokens::{RenewedTokens, unix_now_s, verify_token};
+use crate::tuning;
 use kvorum_access::{AccessLevel, AccessRules, GrantScope};
 use kvorum_context::NodeContext;
 use kvorum_gateway::{Credential, Principal, RulesFreshness, UserPermissions, VerifiedToken};
@@ -30,16 +31,6 @@ use kvorum_pacing::Backoff;
 use kvorum_platform::task;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{Error, Result, Timestamp};
-
-const REFRESH_AGE: Duration = Duration::from_millis(300);
-const MAX_AGE: Duration = Duration::from_millis(900);
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a refresh.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a request waits before it falls back to the last known rules. For the same time afterwards, further requests
-/// use these rules without waiting.
-const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct RulesSnapshot {
@@ -194,7 +185,7 @@ impl RulesCache {
 
     /// Waits until no node uses rules that were read before this call, except as its last known ones.
     pub async fn wait_for_all_nodes(&self) {
-        sleep(MAX_AGE).await;
+        sleep(tuning::MAX_RULES_AGE).await;
     }
 
     /// Returns rules that include all changes that were made before this call.
@@ -210,11 +201,12 @@ impl RulesCache {
 
         // If another request has just waited in vain, don't wait again.
         if let Some(fallback) = &*self.fallback.read()
-            && fallback.since.elapsed() < FALLBACK_DELAY
+            && fallback.since.elapsed() < tuning::RULES_FALLBACK_DELAY
         {
             return Ok(fallback.snapshot.clone());
         }
-        if let Ok(Ok(recent)) = Box::pin(timeout(FALLBACK_DELAY, self.recent())).await {
+        if let Ok(Ok(recent)) = Box::pin(timeout(tuning::RULES_FALLBACK_DELAY, self.recent())).await
+        {
             return Ok(recent);
         }
 
@@ -247,17 +239,17 @@ impl RulesCache {
         known
     }
 
-    /// Returns rules that are at most [`MAX_AGE`] old.
+    /// Returns rules that are at most `MAX_RULES_AGE` old.
     async fn recent(self: &Arc<Self>) -> Result<Arc<RulesSnapshot>> {
         let now = Instant::now();
         let CurrentRules { snapshot, read_at } = self.current.read().clone();
         let age = read_at.map_or(Duration::MAX, |read_at| now.duration_since(read_at));
-        if age > MAX_AGE {
-            return Box::pin(self.read_after(now, MAX_AGE)).await;
+        if age > tuning::MAX_RULES_AGE {
+            return Box::pin(self.read_after(now, tuning::MAX_RULES_AGE)).await;
         }
 
         // Refresh the copy before it is too old, so that requests don't have to wait.
-        if age > REFRESH_AGE
+        if age > tuning::RULES_REFRESH_AGE
             && let Ok(refreshing) = self.refreshing.clone().try_lock_owned()
         {
             let cache = self.clone();
@@ -290,7 +282,7 @@ impl RulesCache {
                 }
             }
         };
-        timeout(WAIT_TIMEOUT, read).await.map_err(|_| {
+        timeout(tuning::RULES_WAIT_TIMEOUT, read).await.map_err(|_| {
             Error::unavailable(format!(
                 "this node can't check permissions, because it can't read the users and roles from the leader of the \
                  system shard ({last_error}). Nothing was done: retry on another node"
@@ -301,7 +293,11 @@ impl RulesCache {
     async fn refresh(&self) -> Result<()> {
         let started_at = Instant::now();
         let old = self.current.read().snapshot.clone();
-        let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.context, old.version)).await;
+        let read = timeout(
+            tuning::RULES_ATTEMPT_TIMEOUT,
+            read_rules(&self.context, old.version),
+        )
+        .await;
         let changed = read.map_err(|_| Error::unavailable("no reply"))??;
         let snapshot = match changed {
             Some((version, rules)) => Arc::new(RulesSnapshot::new(version, rules)),

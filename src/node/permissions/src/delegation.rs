@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
+use crate::tuning::MAX_DELEGATED_CLIENTS;
 use kvorum_client::Client;
 use kvorum_context::internal_client::InternalClient;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -17,9 +18,6 @@ use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::{AttemptDeadline, Dialer, Link, LinkError, NodeAddress};
 use kvorum_types::{NodeRecord, Result};
-
-/// When there are this many clients, all are discarded. Requests in progress keep their clients.
-const MAX_CLIENTS: usize = 1024;
 
 /// The clients of all users share one connection to each node.
 type SharedLinks = Arc<Mutex<HashMap<NodeAddress, Weak<dyn Link>>>>;
@@ -53,7 +51,7 @@ impl DelegatedClients {
 
     fn client_of(&self, user: &str) -> Arc<InternalClient> {
         let mut clients = self.clients.lock();
-        if clients.len() >= MAX_CLIENTS {
+        if clients.len() >= MAX_DELEGATED_CLIENTS {
             clients.clear();
         }
         if let Some(client) = clients.get(user) {

@@ -3,14 +3,12 @@
 use bytes::Bytes;
 
 use super::check::RequestAuthorizer;
+use crate::tuning::REFRESHING_REDIRECTS;
 use kvorum_access::AccessLevel::Read;
 use kvorum_access::{GrantScope, HiddenKeys, Permissions};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_types::{Error, Moved, ShardDescriptor};
-
-/// The share of a user's redirects that omit the leader: see [`sometimes_omit_leader`].
-const REFRESHING_REDIRECTS: f64 = 0.25;
 
 /// Removes the entries of lists that the user may not read. `is_list` is true if the request asked for all consumers.
 pub fn filter_reply(check: RequestAuthorizer<'_>, is_list: bool, reply: &mut Reply) {

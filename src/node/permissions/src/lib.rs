@@ -24,6 +24,7 @@ mod quotas;
 
 mod check;
 mod filter;
+mod tuning;
 
 pub use cache::RulesCache;
 pub use check::RequestAuthorizer;

@@ -14,6 +14,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::tuning;
 use kvorum_gateway::machine_of;
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
@@ -21,18 +22,6 @@ use kvorum_types::{Error, Result};
 
 const MIN_PASSWORD_BYTES: usize = 8;
 const MAX_PASSWORD_BYTES: usize = 1024;
-/// Each hash needs 19 MiB, and a core for some tens of milliseconds.
-const HASHES_AT_A_TIME: usize = 2;
-const HASH_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of failures without a pause, for one user from one address.
-const FREE_FAILURES_PER_USER: u32 = 3;
-/// The number of different users whose logins from one address may fail without a pause.
-const FREE_FAILURES_PER_ADDRESS: u32 = 20;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Failures are forgotten when there has been no further failure for this time.
-const FORGET_AFTER: Duration = Duration::from_secs(600);
-const MAX_TRACKED: usize = 100_000;
 
 /// Whose failed logins are counted together.
 #[derive(PartialEq, Eq, Hash)]
@@ -56,9 +45,12 @@ impl LoginFailures {
     fn pause(&self, addr: IpAddr, user: &str, now: Instant) -> Duration {
         let addr = machine_of(addr);
         let user = FailureScope::User(addr, user.to_owned());
-        let of_user = self.pause_in(&user, FREE_FAILURES_PER_USER, now);
-        let of_address =
-            self.pause_in(&FailureScope::Address(addr), FREE_FAILURES_PER_ADDRESS, now);
+        let of_user = self.pause_in(&user, tuning::FREE_FAILURES_PER_USER, now);
+        let of_address = self.pause_in(
+            &FailureScope::Address(addr),
+            tuning::FREE_FAILURES_PER_ADDRESS,
+            now,
+        );
         of_user.max(of_address)
     }
 
@@ -66,7 +58,8 @@ impl LoginFailures {
         match self.0.get(scope) {
             Some(failures) if failures.count >= free_failures => {
                 let doublings = failures.count - free_failures;
-                let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(doublings);
+                let pause = Backoff::new(tuning::FIRST_LOGIN_PAUSE, tuning::MAX_LOGIN_PAUSE)
+                    .ceiling(doublings);
                 (failures.last + pause).saturating_duration_since(now)
             }
             _ => Duration::ZERO,
@@ -82,9 +75,9 @@ impl LoginFailures {
             return;
         }
 
-        if self.0.len() >= MAX_TRACKED {
+        if self.0.len() >= tuning::MAX_TRACKED_FAILURES {
             self.0
-                .retain(|_, failures| now.duration_since(failures.last) < MAX_PAUSE);
+                .retain(|_, failures| now.duration_since(failures.last) < tuning::MAX_LOGIN_PAUSE);
         }
 
         let failures_of_user = self.add_failure(user, now);
@@ -103,7 +96,7 @@ impl LoginFailures {
             last: now,
         };
         let failures = self.0.entry(scope).or_insert(none);
-        if now.duration_since(failures.last) >= FORGET_AFTER {
+        if now.duration_since(failures.last) >= tuning::FORGET_FAILURES_AFTER {
             failures.count = 0;
         }
         failures.count = failures.count.saturating_add(1);
@@ -120,7 +113,7 @@ pub struct PasswordAuthenticator {
 impl Default for PasswordAuthenticator {
     fn default() -> Self {
         Self {
-            hashing: Arc::new(Semaphore::new(HASHES_AT_A_TIME)),
+            hashing: Arc::new(Semaphore::new(tuning::HASHES_AT_A_TIME)),
             failures: Arc::default(),
         }
     }
@@ -198,12 +191,17 @@ impl PasswordAuthenticator {
     }
 
     async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit> {
-        match tokio::time::timeout(HASH_QUEUE_TIMEOUT, self.hashing.clone().acquire_owned()).await {
+        match tokio::time::timeout(
+            tuning::HASH_QUEUE_TIMEOUT,
+            self.hashing.clone().acquire_owned(),
+        )
+        .await
+        {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(Error::overloaded(
                 "the node is checking too many passwords. Nothing was done: retry later",
             )
-            .retry_after(HASH_QUEUE_TIMEOUT / 2)),
+            .retry_after(tuning::HASH_QUEUE_TIMEOUT / 2)),
         }
     }
 }
@@ -237,6 +235,7 @@ fn is_match(password: &str, hash: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tuning::{FIRST_LOGIN_PAUSE, FREE_FAILURES_PER_ADDRESS, MAX_LOGIN_PAUSE};
     use kvorum_types::ErrorKind;
 
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
@@ -255,7 +254,7 @@ mod tests {
             failures.pause(ELSEWHERE, "ada", now).is_zero()
                 && failures.pause(HERE, "bob", now).is_zero()
         );
-        assert!(failures.pause(HERE, "ada", now + MAX_PAUSE).is_zero());
+        assert!(failures.pause(HERE, "ada", now + MAX_LOGIN_PAUSE).is_zero());
     }
 
     #[test]
@@ -266,7 +265,7 @@ mod tests {
             failures.record(HERE, &format!("user-{user}"), false, now);
             failures.record(HERE, "own-account", true, now);
         }
-        assert_eq!(failures.pause(HERE, "another", now), FIRST_PAUSE);
+        assert_eq!(failures.pause(HERE, "another", now), FIRST_LOGIN_PAUSE);
     }
 
     #[tokio::test]

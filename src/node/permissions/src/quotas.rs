@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
+use crate::tuning::CONNECTION_RETRY_PAUSE;
 use kvorum_gateway::{QuotaPermit, UserPermissions};
 use kvorum_pacing::RateLimiter;
 use kvorum_types::{Error, Result};
-
-const CONNECTION_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct UserUsage {

@@ -5,11 +5,11 @@
 //! the version is zero.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
+use crate::tuning::{RULES_ANSWER_TIMEOUT, RULES_CHANGE_TIMEOUT};
 use kvorum_access::{AccessChange, AccessRules};
 use kvorum_context::NodeContext;
 use kvorum_member::internal_rows::InternalRows;
@@ -30,8 +30,6 @@ pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> =
 kvorum_replica::peer_calls!(GET_RULES, CHANGE_RULES);
 
 const RECORD: &str = "the record of users and roles";
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns the current version and rules, or `None` if the version is still `known` or there is no record.
 pub async fn read_rules(
@@ -71,7 +69,7 @@ pub fn read_local_rules(context: &NodeContext) -> Result<Option<(Timestamp, Acce
 /// `Invalid` if the change is not possible. `Undetermined` if the leader of the system shard didn't reply in time.
 pub async fn change_rules(context: &NodeContext, name: &str, change: AccessChange) -> Result<()> {
     let request = (rand::random::<u128>(), name.to_owned(), change);
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let deadline = Instant::now() + RULES_CHANGE_TIMEOUT;
     // After any error that is not final, the change may have been stored. It is sent again with the same id until the
     // deadline.
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
@@ -93,7 +91,7 @@ pub async fn answer_get(
 ) -> Result<Option<(Timestamp, Bytes)>> {
     let system = rows.system()?;
     let key = Bytes::from_static(keyspace::ACCESS_RULES);
-    let reader = rows.reads(&system, Instant::now() + ANSWER_TIMEOUT);
+    let reader = rows.reads(&system, Instant::now() + RULES_ANSWER_TIMEOUT);
     match reader.get(&key, ReadAt::Latest).await?.value {
         Some(record) if record.commit_ts != known => Ok(Some((record.commit_ts, record.value))),
         _ => Ok(None),
@@ -121,7 +119,7 @@ impl RulesWriter {
         (id, name, change): (u128, String, AccessChange),
     ) -> Result<()> {
         let system = self.rows.system()?;
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + RULES_ANSWER_TIMEOUT;
         let records = self.rows.records(&system, deadline);
         records.check_leads()?;
         let _turn = timeout_at(deadline, self.turn.lock()).await.map_err(|_| {

@@ -8,12 +8,10 @@ use std::collections::HashMap;
 
 use ring::hmac;
 
+use crate::tuning::MAX_RENEWED_TOKENS;
 use kvorum_access::{Logout, TokenId, TokenKey};
 use kvorum_gateway::VerifiedToken;
 use kvorum_types::ClusterVersion;
-
-/// The maximum number of tokens that a node renews. Others expire, and their clients must log in again.
-const MAX_RENEWED_TOKENS: usize = 16 * 1024;
 
 pub fn new_token_key() -> TokenKey {
     // This generator is cryptographically secure, and is seeded by the operating system.

@@ -19,13 +19,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::tuning;
 use kvorum_context::NodeContext;
 use kvorum_context::cluster_map::leader_of;
 use kvorum_context::leader_tasks::next_tick;
@@ -34,8 +34,9 @@ use kvorum_multiraft::LeaderReply;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::closed_timestamps::{ClosedTimestampUpdate, ClosedTimestamps};
 use kvorum_replica::peer_call::{CallKind, PeerCall};
-use kvorum_replica::read_index::{MAJORITY_TIMEOUT, ReadRequirement};
+use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
+use kvorum_replica::tuning::MAJORITY_TIMEOUT;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
 /// Requests closed-timestamp updates from a leader.
@@ -43,19 +44,6 @@ pub const CALL: PeerCall<ClosedTimestampRequest, ClosedTimestampReply> =
     PeerCall::new(CallKind::ClosedTimestamps);
 
 kvorum_replica::peer_calls!(CALL);
-
-/// The interval of requests for closed timestamps. Bounded-staleness reads usually return data of about this
-/// age.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a node checks whether it must request closed timestamps again, while all of its shards hibernate.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for which the leader waits for concurrent writes in a shard. If these writes take longer, the
-/// reply omits the shard.
-const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
-const ORACLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the request and the reply may take on the network. The time limits for the leader are added to
-/// this time.
-const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A request to a leader for the closed timestamps of `shards`.
 #[derive(Serialize, Deserialize)]
@@ -90,16 +78,16 @@ pub struct ClosedTimestampUpdater {
 
 /// Requests closed-timestamp updates for all replicas of this node until the node stops.
 pub async fn run(updater: Weak<ClosedTimestampUpdater>, stopping: CancellationToken) {
-    let mut timer = AlignedTimer::new(REQUEST_INTERVAL);
+    let mut timer = AlignedTimer::new(tuning::CLOSED_TS_REQUEST_INTERVAL);
     let requests = task::SharedTask::default();
     while let Some(updater) = next_tick(&mut timer, &updater, &stopping).await {
         let context = &updater.context;
         let groups = context.multiraft().active_groups();
         let replicas = context.replicas().matching(&groups, needs_updates);
         timer.set_period(if replicas.is_empty() {
-            IDLE_INTERVAL
+            tuning::CLOSED_TS_IDLE_INTERVAL
         } else {
-            REQUEST_INTERVAL
+            tuning::CLOSED_TS_REQUEST_INTERVAL
         });
 
         updater.update_node_wide(&replicas);
@@ -224,7 +212,10 @@ impl ClosedTimestampUpdater {
             health: self.health.reports(),
         };
 
-        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
+        let timeout = tuning::CLOSED_TS_ORACLE_TIMEOUT
+            + tuning::CLOSED_TS_BARRIER_TIMEOUT
+            + MAJORITY_TIMEOUT
+            + tuning::CLOSED_TS_NETWORK_TIMEOUT;
         let multiraft = self.context.multiraft();
         let reply = CALL.send(multiraft, leader, &request, timeout).await?;
         self.health.receive(leader, &reply.health);
@@ -246,9 +237,12 @@ impl ClosedTimestampUpdater {
             });
         }
 
-        let timestamp = tokio::time::timeout(ORACLE_TIMEOUT, self.context.timestamps.take(1));
+        let timestamp = tokio::time::timeout(
+            tuning::CLOSED_TS_ORACLE_TIMEOUT,
+            self.context.timestamps.take(1),
+        );
         let Ok(closed) = timestamp.await else {
-            let timeout_ms = ORACLE_TIMEOUT.as_millis();
+            let timeout_ms = tuning::CLOSED_TS_ORACLE_TIMEOUT.as_millis();
             return Err(Error::unavailable(format!(
                 "the timestamp oracle didn't answer within {timeout_ms} ms"
             )));
@@ -256,7 +250,7 @@ impl ClosedTimestampUpdater {
         let closed = closed?;
 
         // A shard is omitted if this node doesn't lead it, or if its writes take too long.
-        let deadline = Instant::now() + BARRIER_TIMEOUT;
+        let deadline = Instant::now() + tuning::CLOSED_TS_BARRIER_TIMEOUT;
         // This is the log index that a read at `closed` would need. A replica that has applied it has all changes up to there.
         let need = ReadRequirement::Snapshot(closed);
         let index_of = async |replica: Arc<Replica>| {

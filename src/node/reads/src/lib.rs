@@ -27,6 +27,7 @@
 mod batch;
 pub mod closed_timestamp_updates;
 pub mod several_shards;
+mod tuning;
 
 use std::sync::{Arc, LazyLock};
 
@@ -34,6 +35,7 @@ use bytes::Bytes;
 use itertools::Itertools;
 use tokio::time::{Duration, Instant};
 
+use crate::tuning::FRESH_TIMEOUT;
 use kvorum_replica::reads::ReadSource;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
@@ -43,11 +45,6 @@ use kvorum_types::{
     Error, ErrorKind, KeyRange, Lock, NodeId, PageRows, ReadAt, ReadInfo, ReadLevel, Record,
     ReplicaRole, Result, Timestamp,
 };
-
-/// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
-/// only if no closed timestamp of the replica is recent enough. The limit is short, because another replica
-/// may be able to serve the read.
-const FRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of a read, and how it was obtained.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -6,19 +6,17 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{ReadPlan, ReadResponse, ReplicaReader, value_bytes};
+use crate::tuning::MAX_READ_SHARDS;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::shard_reads::{self, ReadableKeys, ReadableShards, ShardKeys};
 use kvorum_transactions::TxnRouter;
 use kvorum_types::{Record, Result, limits};
 
-/// The maximum number of replicas that one request reads.
-const MAX_SHARDS: usize = 16;
-
 /// Divides the first keys by shard. Stops before a key of which this node has no replica.
 pub fn divide<'k>(replicas: &LocalReplicas, mut keys: &'k [Bytes]) -> Vec<ShardKeys<'k>> {
     let mut shards = Vec::new();
-    while shards.len() < MAX_SHARDS
+    while shards.len() < MAX_READ_SHARDS
         && let Some(replica) = keys.first().and_then(|key| replicas.containing(key))
     {
         let in_shard = first_keys_in_shard(&replica, keys);

@@ -14,7 +14,6 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -22,9 +21,11 @@ use tokio::time::Instant;
 use crate::peer_call::{CallKind, PeerCall};
 use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
+use crate::tuning;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::MultiRaft;
-use kvorum_oracle::{ClockComparison, ClockSample, MAX_CLOCK_OFFSET_MS, PhysicalClock, PhysicalMs};
+use kvorum_oracle::tuning::MAX_CLOCK_OFFSET_MS;
+use kvorum_oracle::{ClockComparison, ClockSample, PhysicalClock, PhysicalMs};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_types::{Error, NodeId, Result};
 
@@ -32,22 +33,6 @@ use kvorum_types::{Error, NodeId, Result};
 pub const CALL: PeerCall<(), ClockSample> = PeerCall::new(CallKind::Clock);
 
 crate::peer_calls!(CALL);
-
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time between two rounds of calls while the oracle waits for clocks.
-const MIN_INTERVAL: Duration = Duration::from_millis(20);
-/// The pause between calls to a node whose round trip is not known yet.
-const PROBE_PAUSE: Duration = Duration::from_millis(100);
-/// Slower replies are discarded, so this is also the largest error of a sample.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_SAMPLE_AGE: Duration = Duration::from_secs(4);
-/// For this long after the node has started, the oracle waits for missing clocks that could change its time.
-const STARTUP_PERIOD: Duration = Duration::from_secs(3);
-/// The limit for the difference between timestamps and clocks. After a change of the leader, timestamps are
-/// normally a few seconds ahead.
-const MAX_TIMESTAMP_OFFSET_MS: u64 = 60_000;
-/// An older timestamp doesn't show the current time of the cluster.
-const MAX_TIMESTAMP_AGE: Duration = Duration::from_secs(30);
 
 /// The clocks of all nodes, as this node knows them.
 pub struct PeerClocks {
@@ -86,7 +71,7 @@ impl PeerClocks {
         reason = "a gauge is a float; offsets stay far below 2^53"
     )]
     pub async fn run(self: Arc<Self>) {
-        let mut timer = AlignedTimer::new(INTERVAL);
+        let mut timer = AlignedTimer::new(tuning::CLOCK_INTERVAL);
         let mut logged = Vec::new();
         loop {
             self.request_samples();
@@ -121,7 +106,7 @@ impl PeerClocks {
         let samples = self.samples.lock();
         let others = samples.values().filter_map(|(sample, received)| {
             let age = received.elapsed();
-            if age > MAX_SAMPLE_AGE {
+            if age > tuning::MAX_CLOCK_SAMPLE_AGE {
                 return None;
             }
             Some(sample.after(age.as_millis() as u64))
@@ -141,7 +126,7 @@ impl PeerClocks {
         // can work while most other nodes are down. So after the startup period, it is enough to know as many clocks as a
         // majority of its voters. Without a majority of all clocks, `cautious_time` returns the earliest known time.
         let has_voter_majority = comparison.clocks() > voters / 2;
-        let is_past_startup = self.started.elapsed() > STARTUP_PERIOD;
+        let is_past_startup = self.started.elapsed() > tuning::CLOCK_STARTUP_PERIOD;
         if comparison.is_conclusive() || (has_voter_majority && is_past_startup) {
             return Ok(comparison.cautious_time());
         }
@@ -165,11 +150,11 @@ impl PeerClocks {
 
         // The timestamps differ from the clocks of most nodes.
         let timestamp_age = self.timestamps.newest_age();
-        if timestamp_age.is_some_and(|age| age <= MAX_TIMESTAMP_AGE)
+        if timestamp_age.is_some_and(|age| age <= tuning::MAX_TIMESTAMP_AGE)
             && let Some(median_unix_ms) = comparison.median_unix_ms(cluster_unix_ms)
         {
             let offset_ms = cluster_unix_ms.wrapping_sub(median_unix_ms).cast_signed();
-            if offset_ms.unsigned_abs() > MAX_TIMESTAMP_OFFSET_MS {
+            if offset_ms.unsigned_abs() > tuning::MAX_TIMESTAMP_OFFSET_MS {
                 problems.push(cluster_time_problem(offset_ms));
             }
         }
@@ -208,7 +193,7 @@ impl PeerClocks {
         let Some(multiraft) = self.multiraft.upgrade() else {
             return;
         };
-        *next_round = Instant::now() + MIN_INTERVAL;
+        *next_round = Instant::now() + tuning::MIN_CLOCK_INTERVAL;
         let peers = multiraft.peers().ids();
         self.nodes.store(peers.len() + 1, Ordering::Relaxed);
         self.samples.lock().retain(|node, _| peers.contains(node));
@@ -227,7 +212,8 @@ impl PeerClocks {
             }
 
             // Pause, unless the node is stopping.
-            let stopped = tokio::time::timeout(PROBE_PAUSE, multiraft.stopping()).await;
+            let stopped =
+                tokio::time::timeout(tuning::CLOCK_PROBE_PAUSE, multiraft.stopping()).await;
             if stopped.is_ok() {
                 return;
             }
@@ -237,7 +223,9 @@ impl PeerClocks {
     /// Asks a node for its clock, and records the sample and the round trip. Returns whether it has replied in time.
     async fn request_sample(&self, multiraft: &MultiRaft, peer: NodeId) -> bool {
         let sent = Instant::now();
-        let reply = CALL.send(multiraft, peer, &(), CALL_TIMEOUT).await;
+        let reply = CALL
+            .send(multiraft, peer, &(), tuning::CLOCK_CALL_TIMEOUT)
+            .await;
         let received = Instant::now();
         let sample = match reply {
             Ok(sample) => sample,
@@ -250,7 +238,7 @@ impl PeerClocks {
         // If this process was paused, a late reply can be handled before its timeout. Discard it: the sample would count
         // as new, although the clock was read long ago.
         let round_trip = received - sent;
-        if round_trip > CALL_TIMEOUT {
+        if round_trip > tuning::CLOCK_CALL_TIMEOUT {
             return false;
         }
         self.samples.lock().insert(peer, (sample, received));
@@ -275,7 +263,7 @@ fn cluster_time_problem(offset_ms: i64) -> Problem {
     let message = format!(
         "the cluster's timestamps are {} the clocks of most nodes; the limit is {} s",
         describe_offset(offset_ms),
-        MAX_TIMESTAMP_OFFSET_MS / 1000
+        tuning::MAX_TIMESTAMP_OFFSET_MS / 1000
     );
     let remedy = if offset_ms > 0 {
         "stop all nodes for that long, or move the data to a new cluster: timestamps can't go back"

@@ -29,22 +29,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::tuning::{DRIFT_FACTOR, MAX_PENDING_UPDATES, MAX_RECORDED_TIMESTAMPS, SPACING_FACTOR};
 use kvorum_multiraft::ApplyProgress;
 use kvorum_platform::KeyedLocks;
 use kvorum_types::{NodeId, Timestamp, limits};
-
-/// The maximum number of pending closed-timestamp updates of a replica. When this limit is reached, a new
-/// update replaces the newest pending update. Older updates are kept, because they take effect first.
-const MAX_PENDING: usize = 8;
-/// The maximum length of [`TimestampAges::requested`].
-const MAX_RECORDED: usize = 256;
-/// Determines which old timestamps are deleted when more than [`MAX_RECORDED`] are recorded. Let `t` be the
-/// time since a timestamp was requested. The timestamp is deleted if the next newer one was requested less
-/// than `t / SPACING_FACTOR` later. Because of these gaps, computed ages are slightly too high.
-const SPACING_FACTOR: u32 = 16;
-/// Computed ages are increased by `age / DRIFT_FACTOR`, because this node's clock may run too slowly. This covers
-/// a clock that is 9 % too slow. chrony changes the speed by up to 8.3 % while it corrects the time.
-const DRIFT_FACTOR: u32 = 10;
 
 /// A closed-timestamp update: a replica that has applied the log up to `index` has all changes up to
 /// `closed`.
@@ -88,7 +76,7 @@ impl ClosedTimestampTracker {
         {
             self.pending.pop_back();
         }
-        if self.pending.len() >= MAX_PENDING {
+        if self.pending.len() >= MAX_PENDING_UPDATES {
             self.pending.pop_back();
         }
         self.pending.push_back(update);
@@ -123,7 +111,7 @@ impl TimestampAges {
             return;
         }
         self.requested.push_back((timestamp, requested));
-        if self.requested.len() > MAX_RECORDED {
+        if self.requested.len() > MAX_RECORDED_TIMESTAMPS {
             self.thin_out(requested);
         }
     }
@@ -131,12 +119,12 @@ impl TimestampAges {
     /// Keeps the newer half of the timestamps. Of the older half, keeps fewer the older they are.
     fn thin_out(&mut self, now: Instant) {
         let max_age = Duration::from_millis(limits::MAX_STALENESS_MS);
-        let mut kept = VecDeque::with_capacity(MAX_RECORDED + 1);
+        let mut kept = VecDeque::with_capacity(MAX_RECORDED_TIMESTAMPS + 1);
         let mut last_kept_at = now;
         for (position, (timestamp, requested)) in self.requested.drain(..).enumerate().rev() {
             let age = now.saturating_duration_since(requested);
             let gap = last_kept_at.saturating_duration_since(requested);
-            let is_in_newer_half = position >= MAX_RECORDED / 2;
+            let is_in_newer_half = position >= MAX_RECORDED_TIMESTAMPS / 2;
             let is_far_from_next = gap >= age / SPACING_FACTOR;
             if is_in_newer_half || (is_far_from_next && age <= max_age) {
                 kept.push_front((timestamp, requested));
@@ -324,7 +312,7 @@ mod tests {
         for step in 0..=last {
             ages.record(ts(step * 200), start + ms(step * 200));
         }
-        assert!(ages.requested.len() <= MAX_RECORDED + 1);
+        assert!(ages.requested.len() <= MAX_RECORDED_TIMESTAMPS + 1);
         let now = start + ms(last * 200);
         for steps in [0, 1, 7, 100, 1000, 2900] {
             let at = (last - steps) * 200;

@@ -6,12 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::tuning::{MAX_KEY_SAMPLES, SAMPLED_SHARE};
 use kvorum_shard as shard;
 use kvorum_types::{KeyRange, Operation};
-
-/// One in `SAMPLED_SHARE` requests is sampled.
-const SAMPLED_SHARE: u64 = 16;
-const MAX_SAMPLES: usize = 512;
 
 #[derive(Default)]
 pub struct KeySampler {
@@ -54,7 +51,7 @@ impl KeySampler {
         }
         let Some(request) = describe() else { return };
         let mut sample = self.sample.lock();
-        if sample.len() == MAX_SAMPLES {
+        if sample.len() == MAX_KEY_SAMPLES {
             sample.pop_front();
         }
         sample.push_back(request);

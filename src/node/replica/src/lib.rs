@@ -60,3 +60,4 @@ mod staleness;
 pub mod system_cache;
 
 pub mod changes;
+pub mod tuning;

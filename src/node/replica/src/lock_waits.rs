@@ -29,17 +29,12 @@ use crate::lock_queue::LockWaiter;
 use crate::lock_report::{LockOwner, Obstacle};
 use crate::replica::Replica;
 use crate::sequencer::Submission;
+use crate::tuning::{BRIEF_WAIT_COMMANDS, MAX_BRIEF_WAIT, MIN_BRIEF_WAIT};
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard as shard;
 use kvorum_types::{
     ErrorKind, Lock, Operation, Outcome, Refusal, RequestId, Result, TxnCommand, TxnOutcome,
 };
-
-/// A transaction waits for a younger one for the time of this many commands. Unless there is a deadlock, the younger one
-/// needs three to end.
-const BRIEF_WAIT_COMMANDS: u32 = 6;
-const MIN_BRIEF_WAIT: Duration = Duration::from_millis(10);
-const MAX_BRIEF_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 pub struct LockDeadlines {

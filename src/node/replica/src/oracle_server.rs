@@ -10,22 +10,20 @@
 //! majority confirms the leader. Otherwise, a newer leader could already have issued larger timestamps.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::clocks::PeerClocks;
 use crate::timestamps::{Allocation, MAX_COUNT};
+use crate::tuning::RAISE_CHECK_INTERVAL;
 use kvorum_multiraft::{Group, LeaderReply, LeaderToken, Leadership, ProposeError};
-use kvorum_oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
+use kvorum_oracle::tuning::CEILING_AHEAD_MS;
+use kvorum_oracle::{Oracle, OracleClock, PhysicalMs};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_shard::ShardEntry;
 use kvorum_types::{Error, NodeId, Result, Timestamp};
 
-/// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
-/// timestamps.
-const RAISE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// How far a restore may move the time ahead.

@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use crate::peer_call::{CallKind, PeerCall};
 use crate::shard_reads::leader::{KeysQuery, KeysReply};
 use crate::timestamps::Allocation;
+use crate::tuning;
 use kvorum_multiraft::{Group, LeaderReply, MultiRaft};
 use kvorum_platform::{FutureSet, Gathering, task};
 use kvorum_types::{ClusterVersion, Error, NodeId, Result, ShardId, Timestamp};
@@ -50,10 +51,6 @@ pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> =
     PeerCall::new(CallKind::ReadIndexClient);
 
 crate::peer_calls!(CALL);
-
-const MAX_QUERIES: usize = 1024;
-/// When the queries in a message have this number of keys, no more queries are added to the message.
-const MAX_KEYS: usize = 4096;
 
 /// The limits for one tier of queries. New queries are sent in the first tier. The leader replies to all
 /// queries in a message together, so one query that waits for a stuck batch of writes delays the others. The
@@ -84,11 +81,6 @@ const TIERS: [RetryTier; 3] = [
         max_messages: 2,
     },
 ];
-
-/// How long a message and its reply may take on the network. The `timeout` of the tier is added to this time.
-const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
-/// The additional time in which a leader may ask other replicas to confirm its leadership.
-pub const MAJORITY_TIMEOUT: Duration = NETWORK_TIMEOUT;
 
 /// The writes that a read must see.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -396,8 +388,8 @@ fn collect_message(
 ) -> Vec<PendingQuery> {
     let mut keys = first.query.key_count();
     let mut message = vec![first];
-    while message.len() < MAX_QUERIES
-        && keys < MAX_KEYS
+    while message.len() < tuning::MAX_READ_INDEX_QUERIES
+        && keys < tuning::MAX_READ_INDEX_KEYS
         && let Ok(next) = queries.try_recv()
     {
         keys += next.query.key_count();
@@ -428,7 +420,7 @@ async fn send(
         timeout_ms: tier.timeout.as_millis() as u64,
         queries,
     };
-    let timeout = tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
+    let timeout = tier.timeout + tuning::MAJORITY_TIMEOUT + tuning::READ_INDEX_NETWORK_TIMEOUT;
     let replies = CALL.send(&multiraft, leader, &request, timeout).await?;
     if replies.len() != pending.len() {
         let queries = pending.len();

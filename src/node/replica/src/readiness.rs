@@ -11,7 +11,6 @@
 //! [closed timestamp](crate::staleness) needs neither.
 
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -20,14 +19,11 @@ use crate::barrier::BarrierWait;
 use crate::read_index::ReadRequirement;
 use crate::reads::ReadSource;
 use crate::replica::Replica;
+use crate::tuning::CATCH_UP_TIMEOUT;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::Leadership;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, NodeId, ReplicaRole, Result, Timestamp};
-
-/// How long a read waits until a follower has applied its log up to the read index. If the follower is
-/// further behind, it is faster to read from another replica.
-pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Replica {
     /// Waits until this replica can serve a read. The result is valid only for reads that arrived before this

@@ -25,6 +25,7 @@ use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use kvorum_multiraft::ReplicaData;
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
+use kvorum_shard::tuning::{MAX_SHORT_PAGE_ROWS, SPAN_KEYS};
 use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
     TxnCounts,
@@ -153,7 +154,7 @@ impl Replica {
             .protect(self.group.id(), request.at)?;
 
         // As with gets, a switch of threads would cost more than a short read from memory.
-        if request.max_rows <= shard::MAX_SHORT_PAGE_ROWS {
+        if request.max_rows <= MAX_SHORT_PAGE_ROWS {
             let (counts, view) = view_for_page(&replica, ReadTier::Memory, &request)?;
             match shard::scan_short_page(&*view, counts, &request, &resolved) {
                 Ok(Some(attempt)) => return Ok(attempt),
@@ -225,7 +226,7 @@ impl Replica {
                 complete_after,
                 at,
                 resolved: &resolved,
-                span_keys: shard::SPAN_KEYS,
+                span_keys: SPAN_KEYS,
             };
             let (page, counted) = counter.count(&range, known)?;
 

@@ -8,12 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::tuning::{MIN_ROUND_TRIP_SAMPLES, ROUND_TRIP_PERIOD_SAMPLES};
 use kvorum_types::NodeId;
-
-/// With fewer samples, the delay is unknown.
-const MIN_SAMPLES: u64 = 20;
-/// The number of samples in one period. There is one sample per second.
-const PERIOD_SAMPLES: u64 = 600;
 
 struct PeerRoundTrips {
     samples: u64,
@@ -35,7 +31,7 @@ impl RoundTrips {
             current: round_trip,
         });
 
-        let begins_period = peer.samples.is_multiple_of(PERIOD_SAMPLES);
+        let begins_period = peer.samples.is_multiple_of(ROUND_TRIP_PERIOD_SAMPLES);
         if begins_period {
             peer.previous = peer.current;
             peer.current = round_trip;
@@ -54,7 +50,7 @@ impl RoundTrips {
     pub fn of_peer(&self, peer: NodeId) -> Option<Duration> {
         let peers = self.0.lock();
         let peer = peers.get(&peer)?;
-        if peer.samples < MIN_SAMPLES {
+        if peer.samples < MIN_ROUND_TRIP_SAMPLES {
             return None;
         }
         Some(peer.previous.min(peer.current))
@@ -86,10 +82,10 @@ mod tests {
     #[test]
     fn the_delay_is_the_minimum_of_many_recent_samples() {
         let trips = RoundTrips::default();
-        assert_eq!(record(&trips, 2, 50, MIN_SAMPLES - 1), None);
+        assert_eq!(record(&trips, 2, 50, MIN_ROUND_TRIP_SAMPLES - 1), None);
         assert_eq!(record(&trips, 2, 1, 1), Some(1));
-        assert_eq!(record(&trips, 2, 50, PERIOD_SAMPLES), Some(1));
-        assert_eq!(record(&trips, 2, 50, PERIOD_SAMPLES), Some(50));
+        assert_eq!(record(&trips, 2, 50, ROUND_TRIP_PERIOD_SAMPLES), Some(1));
+        assert_eq!(record(&trips, 2, 50, ROUND_TRIP_PERIOD_SAMPLES), Some(50));
     }
 
     #[test]
@@ -97,7 +93,7 @@ mod tests {
         let trips = RoundTrips::default();
         let nodes = [1, 2, 3, 4, 5].map(NodeId);
         for (node, ms) in [(2, 30), (3, 2), (4, 10)] {
-            record(&trips, node, ms, MIN_SAMPLES);
+            record(&trips, node, ms, MIN_ROUND_TRIP_SAMPLES);
         }
         let of_first = |count: usize| {
             trips

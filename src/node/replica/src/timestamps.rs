@@ -24,15 +24,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::tuning::{ORACLE_QUEUE_LENGTH, ORACLE_REQUEST_TIMEOUT};
 use kvorum_multiraft::{LeaderReply, LeaderToken};
+use kvorum_oracle::tuning::CEILING_AHEAD_MS;
 use kvorum_platform::task;
 use kvorum_types::{Error, NodeId, Result, Timestamp};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The maximum number of timestamps that one request to the oracle can allocate.
 pub const MAX_COUNT: u64 = 65_536;
-/// The maximum number of calls in the queue. Further calls wait until there is space.
-const QUEUE_LENGTH: usize = 16 * 1024;
 
 /// The oracle's reply to a request for consecutive timestamps.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -129,7 +128,7 @@ impl UnconfirmedTimestamps {
 impl TimestampBatcher {
     /// Starts the task that sends the requests. It runs until all clones are dropped.
     pub fn start(source: Arc<dyn TimestampSource>) -> Self {
-        let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
+        let (queue, requests) = mpsc::channel(ORACLE_QUEUE_LENGTH);
         let newest = Arc::new(NewestTimestamp::default());
         let batcher = Self {
             queue,
@@ -221,8 +220,7 @@ impl TimestampBatcher {
     /// reached. Compare deadlines with this time, so that they don't pass early.
     pub fn reached(&self, ts: Timestamp) -> Timestamp {
         // If the oracle's clock is unknown, assume the largest lead.
-        let earliest =
-            || Timestamp::from_ms(ts.ms().saturating_sub(kvorum_oracle::CEILING_AHEAD_MS));
+        let earliest = || Timestamp::from_ms(ts.ms().saturating_sub(CEILING_AHEAD_MS));
         ts.min(self.cluster_time().unwrap_or_else(earliest))
     }
 
@@ -231,7 +229,7 @@ impl TimestampBatcher {
     /// clock, and counts as 0.
     pub fn lead_ms(&self, ts: Timestamp) -> u64 {
         let lead_ms = ts.ms() - self.reached(ts).ms();
-        if lead_ms <= 2 * kvorum_oracle::CEILING_AHEAD_MS {
+        if lead_ms <= 2 * CEILING_AHEAD_MS {
             lead_ms
         } else {
             0
@@ -276,12 +274,13 @@ async fn run(
         let (requests, total) = next_batch(&mut waiting);
         kvorum_platform::count_work("oracle_requests", 1);
         kvorum_platform::count_work("timestamps", total);
-        let reply = match tokio::time::timeout(REQUEST_TIMEOUT, source.allocate(total)).await {
+        let reply = match tokio::time::timeout(ORACLE_REQUEST_TIMEOUT, source.allocate(total)).await
+        {
             Ok(reply) => reply,
             Err(_) => Err(Error::unavailable(format!(
                 "the timestamp oracle did not reply within {} ms, because the leader of the system shard \
                  is unknown or unreachable: retry",
-                REQUEST_TIMEOUT.as_millis()
+                ORACLE_REQUEST_TIMEOUT.as_millis()
             ))),
         };
         if let Ok(allocation) = &reply {

@@ -14,6 +14,7 @@ mod status;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::tuning::MAX_PARTS_PER_SHARD;
 use kvorum_access::{AccessRules, TokenKey};
 use kvorum_definitions::records::backed_up_records;
 use kvorum_member::internal_rows::{InternalRows, first_part};
@@ -33,7 +34,6 @@ pub use status::{unfinished_restore, watch_records};
 
 const ACCESS_RECORD: &str = "the record of users and roles";
 const LAST_BACKUP_RECORD: &str = "the record of the last backup";
-const MAX_PARTS_PER_SHARD: u64 = 16;
 /// The maximum total size of the start and the end of a range in `divide`.
 const MAX_DIVIDED_BOUNDS_BYTES: usize = 4 * limits::MAX_KEY_BYTES;
 /// The number of marks that are kept. Each backup stores two: one before it copies the rows, and one afterwards.

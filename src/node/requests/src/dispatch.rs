@@ -16,7 +16,6 @@ mod commits;
 mod reads;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -28,6 +27,7 @@ use super::feature::{FeatureContext, FeatureEntry, Features};
 use super::history::{self, HistoryStart};
 use super::in_flight::InFlightGuard;
 use super::{backup, locks, protections};
+use crate::tuning::{MAX_REPLY_TIME, MAX_SEEN_AGE};
 use kvorum_context::NodeContext;
 use kvorum_disk_policy::writes::needs_of_command;
 use kvorum_member::internal_rows;
@@ -41,12 +41,6 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::{Error, Moved, Operation, RequestId, Result, ShardDescriptor, limits};
-
-/// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
-/// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
-const MAX_SEEN_AGE: Duration = Duration::from_secs(2);
-/// A write stops waiting up to this long before its deadline, so that its reply still reaches the client.
-const MAX_REPLY_TIME: Duration = Duration::from_millis(250);
 
 /// Handles client requests with the replicas of this node.
 pub struct Dispatcher {

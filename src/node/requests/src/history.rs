@@ -11,11 +11,11 @@
 //! A restore also moves the cluster's time past that of its backup, with `advance`.
 
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::tuning::HISTORY_TIMEOUT;
 use kvorum_context::NodeContext;
 use kvorum_context::oracle_client::OracleClient;
 use kvorum_member::internal_rows::InternalRows;
@@ -31,8 +31,6 @@ use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId
 pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallKind::AdvanceTime);
 
 kvorum_replica::peer_calls!(CALL);
-
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns the timestamp at which a request reads, if its client has chosen one. The position 0 in the changelog
 /// belongs to no cluster: it stands for the beginning.
@@ -102,7 +100,7 @@ pub async fn prefetch(history: Weak<HistoryStart>) {
         let Some(history) = history.upgrade() else {
             return;
         };
-        match history.find(Instant::now() + CALL_TIMEOUT).await {
+        match history.find(Instant::now() + HISTORY_TIMEOUT).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, "can't find the start of the history; retrying"),
         }
@@ -130,7 +128,7 @@ async fn advance_past(
 /// Handles [`CALL`].
 pub async fn answer(oracle: Arc<OracleClient>, ts: Timestamp) -> Result<Timestamp> {
     let oracle = oracle.local().ok_or_else(no_oracle)?;
-    tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(ts))
+    tokio::time::timeout(HISTORY_TIMEOUT, oracle.advance_past(ts))
         .await
         .map_err(|_| no_oracle())?
 }

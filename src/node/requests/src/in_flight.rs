@@ -1,13 +1,11 @@
 //! Limits the reads and the waiting requests that are in progress on a node.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
+use crate::tuning::IN_FLIGHT_RETRY_PAUSE;
 use kvorum_types::{Error, NodeId, Result};
 
 const MAX_READS: u32 = 8192;
-/// How long clients should wait if there are too many reads or waiting requests.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent requests on a node that may wait for a long time, for example for new
 /// changes.
@@ -70,7 +68,7 @@ impl InFlightRequests {
                 "node {} is overloaded: it already has {limit} {what}. Retry on another replica, or later",
                 self.node
             ))
-            .retry_after(RETRY_PAUSE));
+            .retry_after(IN_FLIGHT_RETRY_PAUSE));
         }
         Ok(guard)
     }

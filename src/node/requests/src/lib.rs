@@ -27,6 +27,7 @@ pub mod request_kind;
 pub mod in_flight;
 mod locks;
 mod observation;
+mod tuning;
 
 pub mod feature;
 

@@ -16,12 +16,10 @@
 //! Cancelled     an operator has released the locks: give up
 //! ```
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use kvorum_pacing::Backoff;
+use crate::tuning::{HOLDER_CHECK_BACKOFF, MAX_LOCK_WAIT, SPARE_KEYS};
 use kvorum_protocol::v1::lock_reply::State;
 use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::{convert, v1};
@@ -34,13 +32,6 @@ use kvorum_replica::wait_times::WaitTimes;
 use kvorum_shard::{PageRequest, ScanPage};
 use kvorum_transactions::is_deadlock;
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
-
-/// After this time, a waiting client must ask again. That shows that it is alive, and leads it to a new leader.
-const MAX_WAIT: Duration = Duration::from_millis(500);
-/// The pauses between the checks for a new holder. Each new holder causes a search for a deadlock.
-const HOLDER_CHECK_BACKOFF: Backoff = Backoff::from_millis(2, 100);
-/// A scan reads this many additional keys, because concurrent scans may lock keys in the meantime.
-const SPARE_KEYS: usize = 16;
 
 /// Handles a request whose keys include the keyspace byte.
 pub async fn handle(
@@ -98,7 +89,7 @@ struct LockAcquirer<'a> {
 
 /// Returns the end of a wait that leaves time for the read and the reply.
 fn wait_deadline_from_now(reader: &ReplicaReader<'_>) -> Instant {
-    halfway_to(reader.deadline).min(Instant::now() + MAX_WAIT)
+    halfway_to(reader.deadline).min(Instant::now() + MAX_LOCK_WAIT)
 }
 
 /// Locks those of the first keys that are in this shard, and reads them.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::request_kind::RequestKind;
+use crate::tuning::SLOW_LOG_INTERVAL;
 use kvorum_gateway::{Caller, Principal};
 use kvorum_member::measurements::hot_keys::HotKeys;
 use kvorum_member::measurements::now_unix_ms;
@@ -16,9 +17,6 @@ use kvorum_replica::lock_report::Requester;
 use kvorum_replica::wait_times::{LockWait, WaitCause, WaitTimes};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, limits, printable};
-
-/// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
-const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn requester(caller: &Caller, request: &Request) -> Requester {
     let label = match request {

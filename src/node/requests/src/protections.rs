@@ -16,8 +16,9 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
+use crate::tuning::PROTECTION_TIMEOUT;
 use kvorum_changelog::protection::{OwnerKind, ProtectedTimestamps};
 use kvorum_member::internal_rows::{InternalRows, local_rows};
 use kvorum_platform::reached;
@@ -35,7 +36,6 @@ pub const CALL: PeerCall<ProtectionsCall, ProtectedTimestamps> =
 kvorum_replica::peer_calls!(CALL);
 
 const RECORD: &str = "the record of protected timestamps";
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum ProtectionsCall {
@@ -49,7 +49,7 @@ pub enum ProtectionsCall {
 
 /// Handles [`CALL`].
 pub async fn answer(rows: Arc<InternalRows>, call: ProtectionsCall) -> Result<ProtectedTimestamps> {
-    let deadline = Instant::now() + CALL_TIMEOUT;
+    let deadline = Instant::now() + PROTECTION_TIMEOUT;
     match call {
         ProtectionsCall::ReadApplied => read_applied(&*rows.system()?).await,
         ProtectionsCall::ReadLatest => read_latest(&rows, deadline).await,

@@ -12,23 +12,15 @@
 //! Otherwise, a shard without records would be scanned for them again and again.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::tuning::{MAX_PER_SCAN, RECORD_SCAN_INTERVAL};
 use kvorum_multiraft::{AppliedRecord, Group, LeaderToken};
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_shard as shard;
 use kvorum_types::{Epoch, Lock, Result, ShardId, Timestamp, TxnId};
-
-/// How often a leader scans its COMMITTED records for unfinished transactions. A new leader also scans them
-/// at the start of its term. More frequent scans are not necessary, because coordinators usually finish their
-/// transactions themselves.
-const RECORD_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of expired locks, and also of COMMITTED records, that one scan of a shard returns.
-/// Transactions that are already being recovered are skipped.
-const MAX_PER_SCAN: usize = 256;
 
 /// Plans and runs the scans of shards. Call `plan`, `scan` and `finish`, in this order.
 #[derive(Default)]

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
-use super::router::{ATTEMPT_TIMEOUT, TxnRouter};
+use super::router::TxnRouter;
 use super::wire::{TxnReply, TxnRequest};
+use crate::tuning::ROUTER_ATTEMPT_TIMEOUT;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert;
 use kvorum_shard::{ShardState, WriteConstraints};
@@ -121,7 +122,7 @@ async fn next_state_including(
     deadline: Instant,
 ) -> Option<Arc<ShardState>> {
     let batch = router.local_replica(key)?.barrier().closing(ts);
-    let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+    let deadline = deadline.min(Instant::now() + ROUTER_ATTEMPT_TIMEOUT);
     // After a failure, the timestamp is not closed, and the caller asks the leader.
     batch.wait(deadline).await.ok()?;
     state_including(router, key, ts)

@@ -18,7 +18,6 @@
 //! A coordinator exists only in memory. If its node dies, [`recover`](super::recover) completes the transaction.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -28,9 +27,10 @@ use tracing::{Instrument, Span};
 use super::constraints;
 use super::host::TxnHost;
 use super::memory::CommitMemory;
-use super::router::{ATTEMPT_TIMEOUT, TxnRouter, transfer_time};
+use super::router::{TxnRouter, transfer_time};
 use super::running_txn::{TxnJob, TxnMachine};
 use super::wire;
+use crate::tuning::{COMPLETION_TIMEOUT, ROLLBACK_MARGIN, ROUTER_ATTEMPT_TIMEOUT};
 use kvorum_context::NodeContext;
 use kvorum_disk_policy::writes::{SpaceNeed, needs_of_writes};
 use kvorum_protocol::convert;
@@ -40,15 +40,6 @@ use kvorum_two_phase_commit::{Coordinator, TxnCommit, TxnResult};
 use kvorum_types::{
     Error, KeyRange, Operation, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnOutcome, limits,
 };
-
-/// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
-/// this time, the recovery of the transaction releases them.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// If a transaction is still undecided this long before the client's deadline, it is rolled back, so that the
-/// client receives an answer in time. If the client allows less than four seconds for the commit, the
-/// transaction is rolled back when a quarter of the allowed time is left.
-const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 
 /// Commits a transaction, which must have been normalised with [`TxnCommit::normalise`]. If it needs locks or
 /// retries, a coordinator runs in the background, and completes it even if the caller disconnects.
@@ -212,7 +203,8 @@ async fn commit_locally(
     let shard = replica.group().id();
     let span = trace::child(|| wire::shard_span(wire::command_name(&command), Some(shard)));
     let operation = Operation::Txn(command);
-    let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT + transfer_time(&commit.part));
+    let deadline =
+        deadline.min(Instant::now() + ROUTER_ATTEMPT_TIMEOUT + transfer_time(&commit.part));
     replica
         .execute_once(commit.id, &operation, deadline)
         .instrument(span)

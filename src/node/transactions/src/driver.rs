@@ -30,11 +30,12 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
-use super::outbox::{MAX_ITEM_BYTES, Outbox, Urgency};
+use super::outbox::{Outbox, Urgency};
 use super::router::{ShardLeader, TxnRouter};
 use super::running_txn::{RunningTxn, TxnJob};
 use super::single_call;
 use super::wire::TxnList;
+use crate::tuning::{MAX_ITEM_BYTES, MAX_MESSAGES_PER_ROUND};
 use kvorum_context::NodeContext;
 use kvorum_platform::task;
 use kvorum_protocol::trace;
@@ -46,8 +47,6 @@ use kvorum_replica::wait_times::WaitCause;
 use kvorum_two_phase_commit::{CallId, TxnAction, TxnEvent};
 use kvorum_types::{Error, Lock, Outcome, Result, ShardId, TxnCommand, TxnId, TxnListItem};
 
-/// A round takes at most this many messages, so that its lists are sent in time.
-const MAX_MESSAGES_PER_ROUND: usize = 1024;
 /// A list to another node waits for the network three times: for its call, for timestamps, and for replication.
 const ROUND_TRIPS_PER_LIST: u32 = 3;
 

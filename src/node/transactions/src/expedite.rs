@@ -10,22 +10,18 @@ use tokio::sync::mpsc;
 
 use super::router::TxnRouter;
 use super::wire::TxnRequest;
+use crate::tuning::{MAX_EXPEDITED_LOCKS, RECENT_TXNS};
 use kvorum_types::{Lock, TxnId};
-
-/// The number of locks that are handled at the same time. As many can wait in the channel.
-const MAX_LOCKS: usize = 256;
-/// Many requests can find the same lock. A transaction among this many recent ones is not expedited again.
-const RECENT_TXNS: usize = 64;
 
 /// Returns a channel for the locks for which requests wait, and the task that expedites their transactions.
 pub fn expediter(router: TxnRouter) -> (mpsc::Sender<Lock>, impl Future<Output = ()> + Send) {
-    let (sender, mut receiver) = mpsc::channel(MAX_LOCKS);
+    let (sender, mut receiver) = mpsc::channel(MAX_EXPEDITED_LOCKS);
     let task = async move {
         let mut recent = RecentTxns::default();
         let locks = futures::stream::poll_fn(|context| receiver.poll_recv(context));
         let new_locks = locks.filter(|lock: &Lock| std::future::ready(recent.insert(lock.txn)));
         new_locks
-            .for_each_concurrent(MAX_LOCKS, |lock| expedite(&router, lock))
+            .for_each_concurrent(MAX_EXPEDITED_LOCKS, |lock| expedite(&router, lock))
             .await;
     };
     (sender, task)

@@ -2,20 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use super::constraints::WriteChecks;
 use super::driver::TxnDriverHandle;
+use crate::tuning::COORDINATOR_DRAIN_TIMEOUT;
 use kvorum_context::NodeContext;
 use kvorum_context::disk_space::DiskSpace;
 use kvorum_memory::MemoryLimit;
 use kvorum_types::TxnId;
-
-/// How long a stopping node waits for its coordinators. It covers the three commands of a deferred cleanup.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node as the coordinator of transactions, and as the leader of their shards.
 pub struct TxnHost {
@@ -48,7 +45,8 @@ impl TxnHost {
     /// they expire.
     pub async fn drain(&self) {
         self.coordinators.close();
-        let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await;
+        let drained =
+            tokio::time::timeout(COORDINATOR_DRAIN_TIMEOUT, self.coordinators.wait()).await;
         if drained.is_err() {
             tracing::info!(
                 count = self.coordinators.len(),

@@ -63,6 +63,7 @@ mod router;
 mod running_txn;
 mod shard_cache;
 mod single_call;
+mod tuning;
 mod unreplicated_locks;
 mod wire;
 

@@ -12,7 +12,7 @@
 //! other shard       [prepare 1]   [prepare 2]             [resolve 1, prepare 3]   [resolve 2, prepare 4]
 //! ```
 //!
-//! Cleanup causes a list after [`MAX_DELAY`], or when its transaction is *expedited* because a request has found one of its
+//! Cleanup causes a list after `MAX_CLEANUP_DELAY`, or when its transaction is *expedited* because a request has found one of its
 //! locks. The commit protocol allows any delay of any command, so none of this affects correctness.
 
 use std::collections::VecDeque;
@@ -20,19 +20,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::tuning;
 use kvorum_replica::sequencer::{BatchPacing, Pipeline};
-
-/// How long cleanup waits for another command. Releasing a lock can take two such delays, and it must not expire meanwhile.
-const MAX_DELAY: Duration = Duration::from_millis(250);
-/// An outbox is busy if it has sent this many lists within `BUSY_PERIOD`: on average, two in each [`MAX_DELAY`].
-const RECENT_LISTS: usize = 8;
-const BUSY_PERIOD: Duration = MAX_DELAY.saturating_mul(RECENT_LISTS as u32 / 2);
-
-const MAX_LIST_ITEMS: usize = 512;
-/// A list takes no more items once they have this size. It then still fits into the urgent lane of a connection.
-const MAX_LIST_BYTES: usize = 64 * 1024;
-/// A larger command is sent alone.
-pub const MAX_ITEM_BYTES: usize = 16 * 1024;
 
 /// Who waits for a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,7 +93,8 @@ impl<T> Outbox<T> {
     }
 
     fn is_busy(&self, now: Instant) -> bool {
-        self.recent_lists.len() == RECENT_LISTS && now <= self.recent_lists[0] + BUSY_PERIOD
+        self.recent_lists.len() == tuning::RECENT_LISTS
+            && now <= self.recent_lists[0] + tuning::OUTBOX_BUSY_PERIOD
     }
 
     /// Ends the delay of the selected items.
@@ -131,21 +121,21 @@ impl<T> Outbox<T> {
             }
             _ => now,
         };
-        if self.urgent_items > 0 || self.waiting.len() >= MAX_LIST_ITEMS {
+        if self.urgent_items > 0 || self.waiting.len() >= tuning::MAX_LIST_ITEMS {
             return Some(allowed_at);
         }
 
         // Only deferred cleanup is waiting.
-        Some(allowed_at.max(self.waiting_since + MAX_DELAY))
+        Some(allowed_at.max(self.waiting_since + tuning::MAX_CLEANUP_DELAY))
     }
 
     /// Removes the items of the next list. Call [`list_ended`](Self::list_ended) when it has its reply.
     pub fn take_list(&mut self, now: Instant) -> Vec<T> {
-        let mut items = Vec::with_capacity(self.waiting.len().min(MAX_LIST_ITEMS));
+        let mut items = Vec::with_capacity(self.waiting.len().min(tuning::MAX_LIST_ITEMS));
         let mut size_bytes = 0;
         let mut has_commits = false;
-        while items.len() < MAX_LIST_ITEMS
-            && size_bytes < MAX_LIST_BYTES
+        while items.len() < tuning::MAX_LIST_ITEMS
+            && size_bytes < tuning::MAX_LIST_BYTES
             && let Some(waiting) = self.waiting.pop_front()
         {
             size_bytes += waiting.size_bytes;
@@ -158,7 +148,7 @@ impl<T> Outbox<T> {
 
         // Only lists with commits make the outbox busy.
         if has_commits {
-            if self.recent_lists.len() == RECENT_LISTS {
+            if self.recent_lists.len() == tuning::RECENT_LISTS {
                 self.recent_lists.pop_front();
             }
             self.recent_lists.push_back(now);
@@ -178,7 +168,9 @@ impl<T> Outbox<T> {
 
     /// Returns whether a new outbox would behave like this one.
     pub fn is_unused(&self, now: Instant) -> bool {
-        self.waiting.is_empty() && self.in_flight.batches == 0 && now > self.last_sent + BUSY_PERIOD
+        self.waiting.is_empty()
+            && self.in_flight.batches == 0
+            && now > self.last_sent + tuning::OUTBOX_BUSY_PERIOD
     }
 }
 
@@ -195,7 +187,7 @@ mod tests {
 
     fn busy_outbox(now: Instant) -> Outbox<u32> {
         let mut outbox = remote_outbox(now);
-        for _ in 0..RECENT_LISTS {
+        for _ in 0..tuning::RECENT_LISTS {
             outbox.push(0, 1, Urgency::Commit, now);
             outbox.take_list(now);
             outbox.list_ended(Some(Duration::ZERO));
@@ -207,7 +199,7 @@ mod tests {
     fn nothing_waits_for_a_timer_in_an_idle_outbox() {
         let now = Instant::now();
         for urgency in [Urgency::Commit, Urgency::Cleanup, Urgency::Deferrable] {
-            let later = now + 2 * BUSY_PERIOD;
+            let later = now + 2 * tuning::OUTBOX_BUSY_PERIOD;
             for mut outbox in [remote_outbox(now), Outbox::new(now), busy_outbox(now)] {
                 outbox.push(1, 1, urgency, later);
                 assert_eq!(outbox.next_list_at(later), Some(later), "{urgency:?}");
@@ -234,7 +226,10 @@ mod tests {
         let mut outbox = busy_outbox(now);
         outbox.push(1, 1, Urgency::Deferrable, now);
         outbox.expedite(|item| *item == 9);
-        assert_eq!(outbox.next_list_at(now), Some(now + MAX_DELAY));
+        assert_eq!(
+            outbox.next_list_at(now),
+            Some(now + tuning::MAX_CLEANUP_DELAY)
+        );
         outbox.push(2, 1, Urgency::Commit, now);
         assert_eq!(outbox.take_list(now), [1, 2]);
         outbox.list_ended(None);
@@ -248,8 +243,11 @@ mod tests {
     fn a_list_is_limited_in_items_and_in_bytes() {
         let now = Instant::now();
         for (size_bytes, expected) in [
-            (1, MAX_LIST_ITEMS),
-            (MAX_ITEM_BYTES, MAX_LIST_BYTES / MAX_ITEM_BYTES),
+            (1, tuning::MAX_LIST_ITEMS),
+            (
+                tuning::MAX_ITEM_BYTES,
+                tuning::MAX_LIST_BYTES / tuning::MAX_ITEM_BYTES,
+            ),
         ] {
             let mut outbox = Outbox::new(now);
             for item in 0..1000 {

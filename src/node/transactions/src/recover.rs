@@ -36,6 +36,7 @@ use super::abandoned::{Evidence, ShardScanner};
 use super::router::TxnRouter;
 use super::running_txn::{TxnJob, TxnMachine};
 use super::wire::{TxnReply, TxnRequest};
+use crate::tuning::{FAILOVER_SCAN_INTERVAL, LOCK_SCAN_INTERVAL, MAX_RECOVERIES, RECOVERY_TIMEOUT};
 use kvorum_context::NodeContext;
 use kvorum_multiraft::GroupScan;
 use kvorum_platform::{AlignedTimer, task};
@@ -43,16 +44,6 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_two_phase_commit::{Recovery, TxnAction};
 use kvorum_types::{KeyRange, Result, Timestamp, TxnId, limits};
-
-/// How often leaders scan their shards for expired locks.
-const SCAN_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval of scans after the failure of a node, while new leaders take over. Running coordinators have this long to
-/// finish before the first scan.
-const FAILOVER_SCAN_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum number of recoveries that run at the same time.
-const MAX_RECOVERIES: usize = 64;
-/// The time limit for one recovery. An unfinished transaction is found again by a later scan.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recovers transactions in the shards that this node leads, until the node stops.
 pub async fn run(router: TxnRouter, stopping: CancellationToken) {
@@ -62,7 +53,7 @@ pub async fn run(router: TxnRouter, stopping: CancellationToken) {
     drop(host);
 
     let mut recoveries = Recoveries::new(router);
-    let mut timer = AlignedTimer::new(SCAN_INTERVAL);
+    let mut timer = AlignedTimer::new(LOCK_SCAN_INTERVAL);
     loop {
         // Wait for the next scan. For some time after a node has failed, scans are more frequent.
         recoveries.failure.take_if(|failure| failure.is_over());

@@ -13,6 +13,7 @@ use tracing::Instrument;
 use super::host::TxnHost;
 use super::shard_cache::ShardCache;
 use super::wire::{self, TxnList, TxnMessage, TxnReply, TxnRequest};
+use crate::tuning::{MIN_BYTES_PER_S, ROUTER_ATTEMPT_TIMEOUT};
 use kvorum_context::NodeContext;
 use kvorum_context::candidates::{CallTimeout, Candidates, unless_replaced};
 use kvorum_context::cluster_map;
@@ -22,11 +23,6 @@ use kvorum_replica::command_list::ListReply;
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId, TxnId, TxnPart};
-
-/// The time limit for one attempt to send a request, which may try several nodes.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A command is repeated only if it should have arrived even at this rate. A second copy would slow the first one down.
-const MIN_BYTES_PER_S: usize = 128 * 1024;
 
 /// Returns how many whole seconds the keys and values of a transaction may need on a narrow link.
 pub(super) fn transfer_time(part: &TxnPart) -> Duration {
@@ -73,7 +69,8 @@ impl TxnRouter {
     /// it must not be passed to a client, which would take `overloaded` or `disk_full` to mean that nothing was done.
     pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> Result<TxnReply> {
         let host = self.host()?;
-        let timeout = ATTEMPT_TIMEOUT + request.part().map(transfer_time).unwrap_or_default();
+        let timeout =
+            ROUTER_ATTEMPT_TIMEOUT + request.part().map(transfer_time).unwrap_or_default();
         let candidates = Candidates {
             nodes: self.possible_leaders(&host.context, to).await?,
             limit: CallTimeout::Total(timeout),
@@ -119,7 +116,7 @@ impl TxnRouter {
         if let Some(replica) = self.local_replica(to)
             && replica.is_leader()
         {
-            return wire::serve_list(&replica, list, Instant::now() + ATTEMPT_TIMEOUT).await;
+            return wire::serve_list(&replica, list, Instant::now() + ROUTER_ATTEMPT_TIMEOUT).await;
         }
 
         let count = list.items.len();

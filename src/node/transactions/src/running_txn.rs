@@ -7,13 +7,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::Span;
 
-use kvorum_pacing::Backoff;
+use crate::tuning::RESEND_BACKOFF;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_two_phase_commit::{CallId, Coordinator, Recovery, TxnAction, TxnEvent, TxnResult};
 use kvorum_types::{Outcome, Refusal, TxnId};
-
-/// The pauses before failed requests are sent again. They have no jitter, so that waiting commands keep their order.
-const RESEND_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 #[allow(clippy::large_enum_variant, reason = "nearly all are coordinators")]
 pub enum TxnMachine {

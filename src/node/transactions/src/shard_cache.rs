@@ -1,20 +1,15 @@
 //! Decides when to refresh the [`ShardTable`] with the shards of which this node has no replica. Without this cache, each
 //! request for such a shard would read the whole catalogue, usually from another node.
 
-use std::time::Duration;
-
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::router::ShardLeader;
+use crate::tuning::MAX_SHARD_CACHE_AGE;
 use kvorum_context::NodeContext;
 use kvorum_context::cluster_map;
 use kvorum_routing::shard_table::{ShardRoute, ShardTable};
 use kvorum_types::{KeyRange, NodeId, Result};
-
-/// The cache is refreshed at least this often while it is used. A failed request also causes a refresh, but requests still
-/// succeed after two shards were merged. So without this limit, the cache would not notice a merge.
-const MAX_AGE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct ShardCache(Mutex<CachedShards>);
@@ -35,7 +30,7 @@ impl CachedShards {
         let has_expired = self.expires.is_none_or(|expires| expires <= now);
         let is_due = has_expired || self.table.containing(key).is_none();
         if is_due {
-            self.expires = Some(now + MAX_AGE);
+            self.expires = Some(now + MAX_SHARD_CACHE_AGE);
         }
         is_due
     }

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::reads::{self, ReadArgs};
+use crate::tuning::{BENCH_LOAD_IN_FLIGHT, MAX_SEEN_VERSIONS};
 use kvorum_client::{CasResult, Client, ScanOptions, Txn};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
@@ -26,8 +27,6 @@ use kvorum_types::{Error, Expect, ReadAt, ReadInfo, Result};
 /// The largest latency that the histogram can record, in microseconds. The smallest is 1 us. The histogram
 /// keeps three significant digits of each latency.
 const MAX_LATENCY_US: u64 = 10 * 60 * 1_000_000;
-/// The number of concurrent writes while the keys are loaded.
-const LOAD_IN_FLIGHT: usize = 256;
 
 /// The key with this name after the prefix shows that the numbered keys belong to benchmarks.
 const MARKER: &str = "~bench";
@@ -125,9 +124,6 @@ struct BenchRun {
 /// The version that one client has seen in its last compare-and-swap of each key, by the key's number. The version 0
 /// means that the key was absent.
 type SeenVersions = BTreeMap<u64, u64>;
-
-/// Limits the memory of one client. It treats a key that it has forgotten like one that it has never used.
-const MAX_SEEN_VERSIONS: usize = 100_000;
 
 /// Returns the entry of the key with this number. If a new entry would exceed the limit, another one is removed first.
 fn seen_version(versions: &mut SeenVersions, number: u64) -> &mut u64 {
@@ -264,7 +260,7 @@ impl BenchRun {
             self.client.put(self.key(number), value).await.map(|_| ())
         });
         futures::stream::iter(puts)
-            .buffer_unordered(LOAD_IN_FLIGHT)
+            .buffer_unordered(BENCH_LOAD_IN_FLIGHT)
             .try_collect()
             .await
     }

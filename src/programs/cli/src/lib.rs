@@ -28,6 +28,7 @@ mod saga;
 mod serve;
 mod signals;
 mod sink;
+mod tuning;
 mod txn;
 mod version;
 mod watch;
@@ -36,12 +37,12 @@ pub use version::BuildInfo;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind as UsageKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tracing::{Instrument, Span};
 
+use crate::tuning::CLOSE_TIMEOUT;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::output::{self, OutputFormat, Text};
@@ -50,9 +51,6 @@ use kvorum_protocol::trace::TRACE_TARGET;
 use kvorum_types::{Error, escape_controls};
 use logging::traces::TraceExporter;
 use registered::RegisteredCommand;
-
-/// How long to wait for a stopped node to close its store.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -394,6 +392,8 @@ fn one_line(text: &str, tip: Option<String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -12,17 +12,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::node::{ConsoleNode, NodeSample, ReplicaSample, SampleRequest};
-use kvorum_member::measurements::{INTERVAL_MS, LagPoint, LagSource, now_unix_ms};
+use crate::tuning::{MIN_LAG_ENTRIES, REPORT_MAX_AGE, SAMPLES_MAX_AGE, TRAFFIC_RECENT_S};
+use kvorum_member::measurements::{LagPoint, LagSource, now_unix_ms};
+use kvorum_member::tuning::TRAFFIC_INTERVAL_MS;
 use kvorum_protocol::v1;
 use kvorum_registration::console::ApiRequest;
 use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
-
-/// The length of the traffic history that is cached. Longer histories are only needed when a page is opened.
-pub const RECENT_S: u64 = 10;
-const SAMPLES_MAX_AGE: Duration = Duration::from_millis(500);
-const REPORT_MAX_AGE: Duration = Duration::from_millis(1500);
-/// Replicas are not sampled at exactly the same time, so smaller differences between them are normal.
-const MIN_LAG_ENTRIES: u64 = 100;
 
 /// The replies of all nodes to a [`SampleRequest`].
 pub struct ClusterSample {
@@ -155,9 +150,11 @@ impl ClusterCache {
     /// Returns the state of all nodes, with their requests of at least the last `seconds`.
     pub async fn traffic(&self, seconds: u64) -> Result<Arc<ClusterSample>> {
         let request = |seconds: u64| {
-            SampleRequest::Traffic(now_unix_ms().saturating_sub(seconds * 1000 + 2 * INTERVAL_MS))
+            SampleRequest::Traffic(
+                now_unix_ms().saturating_sub(seconds * 1000 + 2 * TRAFFIC_INTERVAL_MS),
+            )
         };
-        if seconds > RECENT_S {
+        if seconds > TRAFFIC_RECENT_S {
             return self.sample(request(seconds)).await.map(Arc::new);
         }
 
@@ -168,7 +165,7 @@ impl ClusterCache {
         {
             return Ok(sample.clone());
         }
-        let sample = Arc::new(self.sample(request(RECENT_S)).await?);
+        let sample = Arc::new(self.sample(request(TRAFFIC_RECENT_S)).await?);
         *recent = Some((Instant::now(), sample.clone()));
         Ok(sample)
     }

@@ -26,6 +26,7 @@ mod handlers;
 mod endpoints;
 
 mod service;
+mod tuning;
 
 pub use assets::{OPENAPI, asset_paths};
 pub use endpoints::{endpoint_rules, endpoints};

@@ -1,7 +1,6 @@
 //! Handles the HTTP requests for the console.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -12,6 +11,7 @@ use serde_json::json;
 use crate::cluster::ClusterCache;
 use crate::endpoints::endpoints;
 use crate::node::ConsoleNode;
+use crate::tuning::BODY_TIMEOUT;
 use crate::{assets, origin};
 use kvorum_gateway::{CallHead, CallRoute, MAX_LOGIN_BYTES, Rejection, admit};
 use kvorum_memory::REQUEST_COPIES;
@@ -21,7 +21,6 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// Escapes make a value longer in JSON.
 const MAX_BODY_BYTES: usize = 2 * limits::MAX_VALUE_BYTES;
-const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The page may only load its own files, and may only connect to its own node. Trusted Types forbid all functions that
 /// parse text as HTML, so stored data can never become markup.

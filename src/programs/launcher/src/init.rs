@@ -8,10 +8,7 @@ use kvorum_protocol::v1::{GetStatusRequest, InitRequest};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-use crate::POLL_INTERVAL;
-
-/// The maximum duration of one call.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::tuning::{INIT_CALL_TIMEOUT, POLL_INTERVAL};
 
 /// The result of [`bootstrap`]. The cluster exists in both cases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,8 +30,8 @@ pub async fn bootstrap(request: InitRequest, timeout: Duration) -> io::Result<Bo
     let endpoint = Endpoint::from_shared(format!("http://{first}")).map_err(io::Error::other)?;
     let mut service = ClusterClient::new(
         endpoint
-            .connect_timeout(CALL_TIMEOUT)
-            .timeout(CALL_TIMEOUT)
+            .connect_timeout(INIT_CALL_TIMEOUT)
+            .timeout(INIT_CALL_TIMEOUT)
             .connect_lazy(),
     );
     let deadline = Instant::now() + timeout;

@@ -12,8 +12,7 @@ mod ports;
 mod postgres;
 mod process;
 mod relay;
-
-use std::time::Duration;
+mod tuning;
 
 pub use init::{Bootstrap, bootstrap};
 pub use options::{NodeOptions, isolated_command};
@@ -22,5 +21,3 @@ pub use postgres::Postgres;
 pub use process::{Process, log_tail};
 pub use relay::{Relay, RelayedBytes};
 pub use rustix::process::Signal;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);

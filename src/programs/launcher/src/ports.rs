@@ -7,10 +7,11 @@ use std::io;
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
 
+use crate::tuning::MAX_PORT_ATTEMPTS;
+
 /// By default, Linux assigns ports from 32768 to outgoing connections. With lower ports, no connection can take
 /// the port of a node that is down, and a client that reconnects to this node can't connect to itself.
 const PORTS: Range<u16> = 10_000..30_000;
-const MAX_ATTEMPTS: usize = 1000;
 
 /// Returns a local address on which nothing listens, and a socket that reserves it until it is dropped.
 pub fn reserve_address() -> io::Result<(String, UdpSocket)> {
@@ -19,7 +20,7 @@ pub fn reserve_address() -> io::Result<(String, UdpSocket)> {
         let address = format!("127.0.0.1:{}", rand::random_range(PORTS));
         match lock(&address) {
             Ok(reservation) => return Ok((address, reservation)),
-            Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+            Err(_) if attempts < MAX_PORT_ATTEMPTS => attempts += 1,
             Err(error) => {
                 return Err(io::Error::other(format!(
                     "can't find a free port on 127.0.0.1: {error}"

@@ -4,16 +4,16 @@ use std::net::UdpSocket;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{env, fs, io};
 
 use tempfile::TempDir;
 
-use crate::{POLL_INTERVAL, Process, reserve_address};
+use crate::tuning::{POLL_INTERVAL, POSTGRES_TIMEOUT};
+use crate::{Process, reserve_address};
 
 /// PostgreSQL refuses to run as root, so root runs it as the user `nobody`.
 const NOBODY: u32 = 65534;
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// A shell script that runs the server, and sends it SIGQUIT when standard input is closed. Standard input is a pipe
 /// from this process, so the server also stops if this process dies.
 ///
@@ -131,7 +131,7 @@ impl Postgres {
         };
         // This makes `QUIT_WITH_STDIN` send SIGQUIT. SIGKILL would leave child processes and shared memory behind.
         process.close_stdin();
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + POSTGRES_TIMEOUT;
         while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -148,7 +148,7 @@ impl Postgres {
         command.args(["-h", host, "-p", port, "-k", ""]);
         self.write_file("server.log", b"")?;
         let mut process = Process::spawn(&mut command, &self.data.path().join("server.log"))?;
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + POSTGRES_TIMEOUT;
         while let Err(error) = self.sql("SELECT").await {
             process.check_running()?;
             if Instant::now() >= deadline {

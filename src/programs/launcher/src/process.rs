@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::Instant;
 
-use crate::POLL_INTERVAL;
+use crate::tuning::POLL_INTERVAL;
 
 /// The maximum number of bytes that are read from the end of a log.
 const TAIL_BYTES: u64 = 64 * 1024;

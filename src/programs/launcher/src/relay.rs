@@ -14,9 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-const CHUNK_BYTES: usize = 256 * 1024;
-/// The number of chunks in transit at which the relay stops reading from a connection.
-const MAX_CHUNKS: usize = 4096;
+use crate::tuning::{MAX_RELAY_CHUNKS, RELAY_CHUNK_BYTES};
 
 /// Forwards connections to one target. Dropping it closes its port. Open connections last until a side closes them.
 pub struct Relay {
@@ -167,7 +165,7 @@ fn forward(
     connection: Arc<Connection>,
     direction: Direction,
 ) {
-    let (sender, in_transit) = mpsc::sync_channel(MAX_CHUNKS);
+    let (sender, in_transit) = mpsc::sync_channel(MAX_RELAY_CHUNKS);
     thread::spawn(move || receive(&from, sender, &connection, direction));
     thread::spawn(move || deliver(in_transit, &to));
 }
@@ -184,7 +182,7 @@ fn receive(
         Direction::FromTarget => &relay.returned_bytes,
     };
 
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut buffer = vec![0; RELAY_CHUNK_BYTES];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         if connection.is_cut() {
             continue;
@@ -216,6 +214,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+    use crate::tuning::POLL_INTERVAL;
 
     /// Returns a relay, and the listener of its target.
     async fn start(delay: Duration) -> (Relay, std::net::TcpListener) {
@@ -248,7 +247,9 @@ mod tests {
         let (relay, target) = start(delay).await;
         let (client, server) = open(&relay, &target);
 
-        let request: Vec<u8> = (0..16 * CHUNK_BYTES).map(|at| (at / 7) as u8).collect();
+        let request: Vec<u8> = (0..16 * RELAY_CHUNK_BYTES)
+            .map(|at| (at / 7) as u8)
+            .collect();
         assert!(transfer(&client, &server, &request) == request);
 
         // A sleep never ends early, so this holds on a machine of any speed.
@@ -268,13 +269,13 @@ mod tests {
         let (relay, target) = start(Duration::from_secs(3600)).await;
         let (mut client, _server) = open(&relay, &target);
 
-        let request = vec![0; 4 * CHUNK_BYTES];
+        let request = vec![0; 4 * RELAY_CHUNK_BYTES];
         client.write_all(&request).unwrap();
 
         let deadline = Instant::now() + Duration::from_secs(60);
         while relay.relayed_bytes().sent < request.len() as u64 {
             assert!(Instant::now() < deadline, "{:?}", relay.relayed_bytes());
-            tokio::time::sleep(crate::POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

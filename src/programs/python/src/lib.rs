@@ -25,6 +25,7 @@ mod runtime;
 mod sagas;
 mod stream;
 mod testing;
+mod tuning;
 mod tuples;
 mod txn;
 mod warnings;

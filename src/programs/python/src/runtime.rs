@@ -12,7 +12,6 @@
 
 use std::process;
 use std::sync::{Arc, Weak, mpsc};
-use std::time::Duration;
 
 use kvorum::Result;
 use parking_lot::Mutex;
@@ -22,12 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::call::NativeCall;
 use crate::convert::{ToPython, exception};
-
-/// An interpreter executes Python code on one core at a time, so it needs few threads.
-const THREADS: usize = 2;
-const STACK_BYTES: usize = 8 << 20;
-/// How long a fork waits for each thread of the runtime to pause.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::tuning::{FORK_PAUSE_TIMEOUT, RUNTIME_THREADS, THREAD_STACK_BYTES};
 
 /// The runtime, and the id of the process that has started it.
 static STARTED: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
@@ -42,9 +36,9 @@ pub fn runtime() -> PyResult<&'static Runtime> {
     }
     let mut builder = Builder::new_multi_thread();
     builder
-        .worker_threads(THREADS)
+        .worker_threads(RUNTIME_THREADS)
         .thread_name("kvorum")
-        .thread_stack_size(STACK_BYTES)
+        .thread_stack_size(THREAD_STACK_BYTES)
         .enable_all();
     let runtime: &'static Runtime = Box::leak(Box::new(builder.build()?));
     *started = Some((process::id(), runtime));
@@ -77,7 +71,7 @@ pub fn pause() -> Option<PausedRuntime> {
         Some(threads) if threads.inherited().is_none() => threads,
         _ => {
             // A blocked thread takes no further task, so each call blocks another thread.
-            let paused = (0..THREADS).map_while(|_| pause_thread()).collect();
+            let paused = (0..RUNTIME_THREADS).map_while(|_| pause_thread()).collect();
             Arc::new(InRuntime::new(paused))
         }
     };
@@ -95,7 +89,7 @@ fn pause_thread() -> Option<mpsc::Sender<()>> {
             while resumed.recv().is_ok() {}
         }
     });
-    has_paused.recv_timeout(PAUSE_TIMEOUT).ok()
+    has_paused.recv_timeout(FORK_PAUSE_TIMEOUT).ok()
 }
 
 /// A value of the client library that a Python object owns, together with the runtime and the process that created it.

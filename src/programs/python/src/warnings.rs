@@ -3,12 +3,10 @@
 use std::io::{self, Write};
 use std::sync::Once;
 
+use crate::tuning::MAX_WARNINGS;
 use kvorum_types::escape_controls;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
-
-/// A full queue drops its oldest warning.
-const MAX_WARNINGS: usize = 100;
 
 static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
+use crate::tuning::OPEN_TIMEOUT;
 use crate::{FEATURES, server};
 use kvorum_client::Client;
 use kvorum_context::config::NodeConfig;
@@ -15,7 +16,6 @@ use kvorum_types::{Error, Result};
 
 /// The address of the embedded node in its cluster map. Nothing listens at this address.
 const ADDR: &str = "embedded:1";
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A complete single-node store in this process.
 ///

@@ -14,6 +14,7 @@ mod server;
 
 mod embedded;
 pub mod testing;
+mod tuning;
 
 pub use embedded::Embedded;
 pub use etcd_settings::EtcdSettings;

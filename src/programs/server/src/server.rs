@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::features::port_of;
 use crate::http::NodeHandle;
+use crate::tuning::DRAIN_TIMEOUT;
 use kvorum_client::Client;
 use kvorum_context::config::NodeConfig;
 use kvorum_context::memory_budget::{MemoryBudget, check_memory_mib};
@@ -24,9 +24,6 @@ use kvorum_platform::task;
 use kvorum_registration::{FeaturePort, Registration};
 use kvorum_tls::HttpVersion;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
-
-/// The time for which a shutdown waits for open gRPC calls to end.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node.
 ///
@@ -333,6 +330,8 @@ fn advertised(configured: Option<&str>, listening: SocketAddr) -> Result<String>
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 

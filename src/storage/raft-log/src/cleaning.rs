@@ -14,19 +14,14 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
+use crate::tuning::{CLEANING_COPIED_BYTES, MIN_CLEANED_SEGMENTS};
 use crate::{LogChange, SegmentLog, Tail};
 use kvorum_platform::reached;
 use kvorum_types::Result;
 
-/// In a log with at most this number of segments, routine cleaning copies no entries.
-pub(super) const MIN_SEGMENTS: u64 = 4;
-/// The approximate number of bytes that cleaning copies at once. It is small, because a write waits for the
-/// copy.
-const COPIED_BYTES: u64 = 1024 * 1024;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CleaningMode {
-    /// Copies entries only if the log has more than [`MIN_SEGMENTS`], and may keep an unused file for a later segment.
+    /// Copies entries only if the log has more than [`MIN_CLEANED_SEGMENTS`], and may keep an unused file for a later segment.
     Routine,
     /// Frees space however small the log is.
     Shrink,
@@ -129,11 +124,11 @@ impl SegmentLog {
     ///
     /// Copying frees one segment, but writes its entries again. It pays in two cases: if less than half of the extra
     /// segments would hold the unpurged entries of the whole log, or if there is very little to copy. Routine cleaning
-    /// counts only the segments beyond [`MIN_SEGMENTS`] as extra.
+    /// counts only the segments beyond [`MIN_CLEANED_SEGMENTS`] as extra.
     fn is_worth_copying(&self, remaining_bytes: u64, mode: CleaningMode) -> bool {
         let segments = self.files.read().len() as u64;
         let extra_segments = match mode {
-            CleaningMode::Routine => segments.saturating_sub(MIN_SEGMENTS),
+            CleaningMode::Routine => segments.saturating_sub(MIN_CLEANED_SEGMENTS),
             CleaningMode::Shrink => segments,
         };
         let all_unpurged_bytes = self.used_bytes();
@@ -142,9 +137,9 @@ impl SegmentLog {
         is_log_mostly_unused || is_cheap
     }
 
-    /// Copies about [`COPIED_BYTES`] of a segment's entries to the end of the log. The index then refers to the copies.
+    /// Copies about [`CLEANING_COPIED_BYTES`] of a segment's entries to the end of the log. The index then refers to the copies.
     fn copy_to_end(&self, tail: &mut Tail, segment: u64) -> Result<()> {
-        let entries = self.index.read().entries_in(segment, COPIED_BYTES);
+        let entries = self.index.read().entries_in(segment, CLEANING_COPIED_BYTES);
         let mut changes = Vec::with_capacity(entries.len());
         for (group, indexed) in entries {
             let stored = self.read_entry(group, &indexed)?;

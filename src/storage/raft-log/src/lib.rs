@@ -29,6 +29,7 @@ mod record;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod tuning;
 mod writing;
 
 use std::collections::BTreeMap;
@@ -42,14 +43,12 @@ pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
 pub use index::{INDEX_BYTES_PER_ENTRY, IndexedEntry};
 pub use record::{LogChange, RecordPosition};
 
+use crate::tuning::SEGMENT_BYTES;
 use entry::{LogId, StoredEntry, Vote};
 use index::LogIndex;
 use kvorum_platform::tunable;
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperations};
 use kvorum_types::{Error, Result, ShardId};
-
-/// When a segment has reached this size, a new segment is started.
-const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The state of a group's log when it is opened.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]

@@ -8,10 +8,10 @@ use openraft::impls::EntryPayload;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cleaning::MIN_SEGMENTS;
 use crate::entry::Payload;
 use crate::entry::counted_bytes;
 use crate::entry::{LeaderId, LogEntry};
+use crate::tuning::MIN_CLEANED_SEGMENTS;
 use kvorum_types::{ErrorKind, NodeId};
 
 const GROUPS: u64 = 3;
@@ -256,7 +256,7 @@ proptest! {
                 prop_assert!(candidates.contains(&found), "{} bytes kept: {:#?}", kept, found);
             }
         }
-        // Normally, the cleaning of old segments (see `MIN_SEGMENTS`) begins when a new segment is started.
+        // Normally, the cleaning of old segments (see `MIN_CLEANED_SEGMENTS`) begins when a new segment is started.
         // Each write then does a part of it. Begin the cleaning here, and make enough writes to complete it.
         log.tail.lock().needs_cleaning = true;
         for _ in 0..200 {
@@ -264,7 +264,7 @@ proptest! {
         }
         let segments = directory.list().expect("lists").len() as u64;
         let used = log.index.read().total_used_bytes();
-        prop_assert!(segments <= MIN_SEGMENTS + 2 + 2 * used / TEST_SEGMENT_BYTES, "{segments}, {used}");
+        prop_assert!(segments <= MIN_CLEANED_SEGMENTS + 2 + 2 * used / TEST_SEGMENT_BYTES, "{segments}, {used}");
     }
 }
 

@@ -10,11 +10,10 @@ use std::sync::atomic::Ordering;
 
 use crate::cleaning::CleaningMode;
 use crate::record::{self, LogChange, RecordPosition};
+use crate::tuning::MAX_PADDING_BYTES;
 use crate::{SegmentLog, Tail};
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
-
-const MAX_PADDING_BYTES: u64 = 256 * 1024;
 
 impl SegmentLog {
     /// Writes all `changes` in one record, and returns its size in bytes. If `sync` is true, this record and

@@ -12,14 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamily, DB, LruCacheOptions};
 
-/// The cache has parts with their own locks and limits. By default, a part can be as small as 512 KiB, and two whole filters
-/// then keep displacing each other.
-const MIN_PART_BYTES: usize = 16 * 1024 * 1024;
-const MAX_PARTS: usize = 64;
-/// A full cache admits the blocks of one in this many searches for several keys.
-const SEARCHES_PER_ADMISSION: usize = 8;
-/// With this many keys for each byte of the cache, the filters alone fill it. A filter has ten bits for each key.
-const MAX_KEYS_PER_BYTE: f64 = 0.8;
+use crate::tuning;
+
 const WHOLE_METADATA: &str = "{partition_filters=false;index_type=kBinarySearch}";
 const PARTITIONED_METADATA: &str = "{partition_filters=true;index_type=kTwoLevelIndexSearch}";
 
@@ -47,7 +41,8 @@ struct MetadataLayout {
 
 impl BlockCache {
     pub fn new(capacity_bytes: usize) -> Self {
-        let parts = (capacity_bytes / MIN_PART_BYTES).clamp(1, MAX_PARTS);
+        let parts =
+            (capacity_bytes / tuning::MIN_CACHE_PART_BYTES).clamp(1, tuning::MAX_CACHE_PARTS);
         let mut options = LruCacheOptions::default();
         options.set_capacity(capacity_bytes);
         options.set_num_shard_bits(parts.ilog2() as i32);
@@ -63,7 +58,7 @@ impl BlockCache {
     /// at least seven eighths full, only one in `SEARCHES_PER_ADMISSION` searches does.
     pub fn admits_search(&self) -> bool {
         let search = self.searches.fetch_add(1, Ordering::Relaxed);
-        if search.is_multiple_of(SEARCHES_PER_ADMISSION) {
+        if search.is_multiple_of(tuning::SEARCHES_PER_ADMISSION) {
             return true;
         }
         let full_bytes = self.capacity_bytes / 8 * 7;
@@ -112,7 +107,7 @@ impl BlockCache {
         let keys = db
             .property_int_value_cf(table, "rocksdb.estimate-num-keys")
             .ok()??;
-        if keys as f64 > MAX_KEYS_PER_BYTE * self.capacity_bytes as f64 {
+        if keys as f64 > tuning::MAX_KEYS_PER_BYTE * self.capacity_bytes as f64 {
             return Some(false);
         }
 

@@ -18,13 +18,12 @@ use bytes::Bytes;
 use rocksdb::ColumnFamily;
 
 use super::database::{Database, TableReader};
+use crate::tuning::MIN_PACKED_ROWS;
 use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
 use kvorum_rows::engine::{BorrowedRow, Family, KeyValue, RowCursor, RowIter};
 use kvorum_types::{Direction, Error, KeyRange, Result, key_after};
 
 const BLOCK_BYTES: usize = 16 * 1024;
-/// For fewer rows, finding the end of their stream costs more than packing saves.
-const MIN_PACKED_ROWS: usize = 16;
 
 /// Returns the stream of a key, or `None` if the key is too short to have one.
 pub(super) fn stream_of(key: &[u8]) -> Option<u64> {

@@ -38,6 +38,7 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::options;
+use crate::tuning::{MAX_SCAN_STEP, MAX_SCAN_STEP_BYTES, PRELOADED_LINES};
 use kvorum_rows::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
 use kvorum_rows::engine::{Family, RowSegment, WriteCursor};
 use kvorum_types::{Direction, KeyRange, Result};
@@ -48,14 +49,7 @@ const LANES: usize = FAMILIES + KEYSPACES;
 const ROW_OVERHEAD_BYTES: usize = 48;
 /// The memory for a segment, or for a key in one index.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
-/// Once an index is built, a scan holds its lock for at most this many keys at a time. A scan that ends early wastes the
-/// rest of its step.
-const MAX_SCAN_STEP: usize = 32;
-/// A step also ends when it has copied this much.
-const MAX_SCAN_STEP_BYTES: usize = 16 * 1024;
 const CACHE_LINE_BYTES: usize = 64;
-/// After this many lines of a row, the CPU loads the further ones by itself.
-const PRELOADED_LINES: usize = 3;
 
 /// The number of segments in each lane of a buffer. Reads ignore later segments.
 pub(super) type BufferPosition = [usize; LANES];

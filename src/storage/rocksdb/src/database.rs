@@ -33,6 +33,7 @@ use super::manifest;
 use super::options::{self, RocksOptions};
 use super::table_cursor::TableCursor;
 use super::verified_scan::{self, VerifiedRows};
+use crate::tuning::{BULK_READ_BYTES, MAX_SKIPPED_ROWS};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_rows::engine::{CorruptionHandler, Family, GcState, ReadTier, RowIter, not_cached};
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
@@ -273,11 +274,6 @@ impl Database {
 fn disable_perf_counters() {
     rocksdb::perf::set_perf_stats(rocksdb::perf::PerfStatsLevel::Disable);
 }
-
-/// A scan with [`ReadTier::Memory`] reports a miss after this many deleted rows in a row, so that it can't block its thread.
-const MAX_SKIPPED_ROWS: u64 = 1024;
-/// A bulk scan reads this much of a file at a time.
-const BULK_READ_BYTES: usize = 64 * 1024;
 
 /// Registers the reads that can wait for the disk, so that the node notices if one hangs. Contains `None`, and does
 /// nothing, if the reader uses only the memory, or if operations are not tracked.

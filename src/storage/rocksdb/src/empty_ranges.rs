@@ -10,9 +10,8 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
+use crate::tuning::MAX_EMPTY_RANGES;
 use kvorum_types::KeyRange;
-
-const MAX_RANGES: usize = 4096;
 
 /// Identifies a period in which RocksDB has gained no rows.
 pub(super) type Period = u64;
@@ -65,7 +64,7 @@ impl EmptyRanges {
 
     pub fn insert(&self, period: Period, stream: u64, range: &KeyRange) {
         let mut known = self.0.lock();
-        if known.period == period && known.by_stream.len() < MAX_RANGES {
+        if known.period == period && known.by_stream.len() < MAX_EMPTY_RANGES {
             known.by_stream.insert(stream, range.clone());
         }
     }

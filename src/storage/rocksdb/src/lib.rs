@@ -39,6 +39,7 @@ mod staged_view;
 mod staging;
 mod table_cursor;
 mod throttle;
+mod tuning;
 mod verified_scan;
 mod write_back;
 mod write_memory;

@@ -11,24 +11,15 @@
 //! A part can still overlap more files than fit. It then reports its failure only when its files are gone, because the
 //! caller's next attempt begins with a flush.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
 
 use super::database::{Database, engine_error, io_error};
+use crate::tuning;
 use kvorum_platform::fs::file_system;
 use kvorum_types::{Error, KeyRange, Result};
-
-/// A disk is tight with less free space than this number of files: that of three compactions.
-const TIGHT_FILES: u64 = 36;
-/// A part also rewrites the files that overlap it, and may do so once in each level. So it takes only this fraction of the
-/// free space.
-const FREE_SPACE_SHARE: u64 = 8;
-const MIN_PART_BYTES: u64 = 3 << 20;
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
-const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A file of a table. Files are ordered by their first keys.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -62,18 +53,18 @@ impl Database {
         let table = self.table(name)?;
         let mut files = self.files_of(name)?;
         let largest_bytes = files.iter().map(|file| file.size_bytes).max().unwrap_or(0);
-        let usual_part_bytes = (3 * largest_bytes).max(MIN_PART_BYTES);
+        let usual_part_bytes = (3 * largest_bytes).max(tuning::MIN_COMPACTION_PART_BYTES);
         files.retain(|file| range.contains(&file.start));
 
         let mut rest = &files[..];
         let mut start = range.start.clone();
         loop {
-            let is_tight = measure_free_bytes()? < TIGHT_FILES * self.file_bytes;
+            let is_tight = measure_free_bytes()? < tuning::TIGHT_FILES * self.file_bytes;
             if is_tight {
                 self.wait_for_replaced_files()?;
             }
             let free_bytes = measure_free_bytes()?;
-            let part_bytes = usual_part_bytes.min(free_bytes / FREE_SPACE_SHARE);
+            let part_bytes = usual_part_bytes.min(free_bytes / tuning::FREE_SPACE_SHARE);
             rest = after_part(rest, part_bytes);
 
             let mut options = CompactOptions::default();
@@ -153,22 +144,22 @@ impl Database {
             if replaced_bytes <= self.file_bytes {
                 return Ok(());
             }
-            if began.elapsed() >= RELEASE_TIMEOUT {
+            if began.elapsed() >= tuning::RELEASE_TIMEOUT {
                 return Err(Error::unavailable(format!(
                     "the disk is nearly full, and a long read keeps {replaced_bytes} bytes of replaced files, so the \
                      compaction is incomplete: retry when the read has ended"
                 )));
             }
-            std::thread::sleep(RELEASE_INTERVAL);
+            std::thread::sleep(tuning::SPACE_POLL_INTERVAL);
         }
     }
 }
 
-/// Waits until this much space is free again, but at most for [`CLEANUP_TIMEOUT`].
+/// Waits until this much space is free again, but at most for `CLEANUP_TIMEOUT`.
 fn wait_for_space(wanted_bytes: u64, measure_free_bytes: impl Fn() -> Result<u64>) -> Result<()> {
     let began = Instant::now();
-    while measure_free_bytes()? < wanted_bytes && began.elapsed() < CLEANUP_TIMEOUT {
-        std::thread::sleep(RELEASE_INTERVAL);
+    while measure_free_bytes()? < wanted_bytes && began.elapsed() < tuning::CLEANUP_TIMEOUT {
+        std::thread::sleep(tuning::SPACE_POLL_INTERVAL);
     }
     Ok(())
 }

@@ -25,22 +25,15 @@ use rocksdb::{
 
 use super::compaction::GcFilterFactory;
 use super::throttle::SLOWDOWN_FILES;
+use crate::tuning::{MAX_MANIFEST_BYTES, MEMTABLE_FILTER_SHARE};
 use kvorum_rows::engine::{Family, GcState};
 use kvorum_rows::shard_history;
 
-const MIB: usize = 1024 * 1024;
-
-/// Each flush and compaction appends to the manifest. At this size, RocksDB replaces it with a list of the current files.
-/// Its default is 1 GiB, all of which a node must read when it starts.
-const MAX_MANIFEST_BYTES: usize = 8 * MIB;
+pub(crate) const MIB: usize = 1024 * 1024;
 
 /// The format of table files. RocksDB 6.6 and later can read it, so a data directory works with both the
 /// bundled RocksDB and an older RocksDB from the system.
 const TABLE_FORMAT: i32 = 5;
-
-/// The size of a memtable's Bloom filter, as a fraction of the memtable's size. If rows have 100 bytes or
-/// more, the filter has at least 10 bits for each row.
-const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 
 /// How a table stores the rows of its family.
 #[derive(Clone, Copy, PartialEq, Eq)]

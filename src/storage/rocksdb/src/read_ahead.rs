@@ -13,17 +13,9 @@
 
 use bytes::Bytes;
 
+use crate::tuning;
 use kvorum_rows::engine::{KeyValue, RowIter};
 use kvorum_types::{KeyRange, key_after};
-
-/// The number of ascending gets before the first window.
-const MIN_ASCENDING_GETS: usize = 16;
-/// This number grows by this factor after each window that was not worth its scan.
-const BACKOFF_FACTOR: usize = 8;
-/// A window is worth its scan if it answers this many gets.
-const MIN_ANSWERS: usize = 16;
-const MAX_WINDOW_ROWS: usize = 256;
-const MAX_WINDOW_BYTES: usize = 128 * 1024;
 
 /// The state for one family in one snapshot.
 pub(super) struct ReadAhead {
@@ -45,7 +37,7 @@ impl Default for ReadAhead {
         Self {
             last_key: Vec::new(),
             ascending_gets: 0,
-            needed_gets: MIN_ASCENDING_GETS,
+            needed_gets: tuning::MIN_ASCENDING_GETS,
             window: None,
         }
     }
@@ -71,10 +63,12 @@ impl ReadAhead {
         };
         key.clone_into(&mut self.last_key);
         if let Some(previous) = self.window.take()
-            && previous.answers < MIN_ANSWERS
+            && previous.answers < tuning::MIN_WINDOW_ANSWERS
         {
             self.ascending_gets = 0;
-            self.needed_gets = self.needed_gets.saturating_mul(BACKOFF_FACTOR);
+            self.needed_gets = self
+                .needed_gets
+                .saturating_mul(tuning::READ_AHEAD_BACKOFF_FACTOR);
         }
         if self.ascending_gets < self.needed_gets {
             return None;
@@ -92,7 +86,7 @@ impl RowWindow {
         let mut rows: Vec<KeyValue> = Vec::new();
         let mut size_bytes = 0;
         let mut is_exhausted = false;
-        while rows.len() < MAX_WINDOW_ROWS && size_bytes < MAX_WINDOW_BYTES {
+        while rows.len() < tuning::MAX_WINDOW_ROWS && size_bytes < tuning::MAX_WINDOW_BYTES {
             match scan.next() {
                 Some(Ok(row)) => {
                     size_bytes += row.0.len() + row.1.len();

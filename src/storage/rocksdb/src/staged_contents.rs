@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::database::io_error;
+use crate::tuning::STAGING_BUFFER_BYTES;
 use kvorum_rows::engine::Family;
 use kvorum_types::{Error, Result};
 
 const FILE_NAME: &str = "contents";
-const BUFFER_BYTES: usize = 256 * 1024;
 
 /// The digest of each table file that has not been ingested.
 pub(super) type Contents = BTreeMap<Family, u64>;
@@ -26,7 +26,7 @@ pub(super) fn table_path(set: &Path, family: Family) -> PathBuf {
 
 pub(super) fn digest(path: &Path) -> Result<u64> {
     let file = File::open(path).map_err(|error| read_error(path, &error))?;
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
+    let mut reader = BufReader::with_capacity(STAGING_BUFFER_BYTES, file);
     let mut hasher = Xxh3::new();
     loop {
         let chunk = reader

@@ -17,24 +17,18 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::database::{Database, engine_error, io_error};
 use super::staged_contents::{self, Contents, table_path};
+use crate::tuning::{COMPACTION_POLL_INTERVAL, MAX_COMPACTION_POLLS, MAX_LEVEL_ZERO_FILES};
 use kvorum_platform::private;
 use kvorum_platform::reached;
 use kvorum_rows::engine::{Family, StagedName, Staging, out_of_order};
 use kvorum_types::{Error, ErrorKind, Result};
 
-/// No file is ingested while its table has this many files in level 0. Compactions begin with fewer files, and writes
-/// are throttled only with more.
-const MAX_LEVEL_ZERO_FILES: u64 = 12;
-const COMPACTION_POLL: Duration = Duration::from_millis(10);
-/// Limits the wait for compactions, because they stop after an error.
-const MAX_COMPACTION_POLLS: u32 = 6000;
 const LABEL: &str = "label";
 const UNFINISHED: &str = ".unfinished";
 
@@ -197,7 +191,7 @@ fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()>
             break;
         }
         database.check_writable()?;
-        std::thread::sleep(COMPACTION_POLL);
+        std::thread::sleep(COMPACTION_POLL_INTERVAL);
     }
     Ok(())
 }

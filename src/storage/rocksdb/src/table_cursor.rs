@@ -6,11 +6,9 @@
 use rocksdb::{DB, DBRawIteratorWithThreadMode};
 
 use super::database::{PendingReads, read_error};
+use crate::tuning::ITERATOR_BYTES;
 use kvorum_rows::engine::{BorrowedRow, RowCursor};
 use kvorum_types::{Direction, Result};
-
-/// An iterator is replaced after it has returned this much. That costs one seek.
-pub(super) const ITERATOR_BYTES: usize = 2 << 20;
 
 type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 

@@ -13,14 +13,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Writes are not slowed down while no table has more files than this in level 0.
-const FREE_FILES: u32 = 16;
+use crate::tuning::{MIN_THROTTLE_PAUSE, THROTTLE_PAUSE_PER_MIB, UNTHROTTLED_FILES};
+
 /// With this many files in level 0 of a table, RocksDB itself delays writes and syncs.
 pub(super) const SLOWDOWN_FILES: u8 = 48;
-/// The pause for one file above [`FREE_FILES`]. It grows with the square of their number.
-const PAUSE_PER_MIB: Duration = Duration::from_micros(1500);
-/// Shorter pauses are skipped, so that small writes don't wait for large ones.
-const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(super) struct WriteThrottle {
@@ -34,7 +30,7 @@ impl WriteThrottle {
     pub fn set_files(&self, files: u64) {
         let files = files.min(SLOWDOWN_FILES.into()) as u32;
         self.excess_files
-            .store(files.saturating_sub(FREE_FILES), Ordering::Relaxed);
+            .store(files.saturating_sub(UNTHROTTLED_FILES), Ordering::Relaxed);
     }
 
     pub fn is_active(&self) -> bool {
@@ -45,8 +41,8 @@ impl WriteThrottle {
     pub fn pause_for(&self, size_bytes: usize) -> Option<Duration> {
         let excess_files = self.excess_files.load(Ordering::Relaxed);
         let size_mib = size_bytes as f64 / f64::from(1 << 20);
-        let pause = (PAUSE_PER_MIB * excess_files.pow(2)).mul_f64(size_mib);
-        if pause < MIN_PAUSE {
+        let pause = (THROTTLE_PAUSE_PER_MIB * excess_files.pow(2)).mul_f64(size_mib);
+        if pause < MIN_THROTTLE_PAUSE {
             return None;
         }
         Some(pause)

@@ -37,18 +37,13 @@ use super::options;
 use super::read_ahead::ReadAhead;
 use super::throttle::WriteThrottle;
 use super::verified_scan;
+use crate::tuning::{MAX_KEPT_DELETIONS, MAX_PREFETCHED_ROWS};
 use kvorum_platform::reached;
 use kvorum_rows::engine::{
     BatchEntry, Family, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
 };
 use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::{Direction, Error, KeyRange, Result};
-
-/// A sync freezes the active buffer if it may contain more deletions than this, for example of locks. Scans step over each
-/// deletion in the active buffer, but skip a frozen buffer once it has been written back.
-const MAX_KEPT_DELETIONS: usize = 256;
-/// A view keeps at most this many prefetched rows. Their values are small, because large ones have their own family.
-const MAX_PREFETCHED_ROWS: usize = 256;
 
 /// The batches of a buffer up to a position.
 #[derive(Clone, Default)]

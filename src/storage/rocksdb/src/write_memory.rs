@@ -15,6 +15,7 @@ mod tests {
     use super::*;
     use crate::RocksOptions;
     use crate::database::Database;
+    use crate::tuning::ITERATOR_BYTES;
     use kvorum_rows::engine::{Family, ReadTier};
     use kvorum_types::{Direction, KeyRange};
 
@@ -54,7 +55,7 @@ mod tests {
 
     #[test]
     fn overlapping_long_reads_keep_no_flushed_memtables_and_still_see_their_snapshots() {
-        const ROWS: usize = 3 * crate::table_cursor::ITERATOR_BYTES / 1024;
+        const ROWS: usize = 3 * ITERATOR_BYTES / 1024;
         let dir = tempfile::tempdir().expect("a directory");
         let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
         let table = database.table(Family::Current.name()).expect("exists");

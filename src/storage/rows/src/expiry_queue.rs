@@ -13,12 +13,10 @@ use bytes::Bytes;
 
 use crate::engine::{Family, View};
 use crate::mvcc::Version;
+use crate::tuning::{MAX_EXPIRY_PAGE_BYTES, MAX_EXPIRY_PAGE_KEYS};
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
 pub(crate) const PREFIX_BYTES: usize = size_of::<u64>();
-/// One command deletes the keys of a page, so these limits also bound the time for which it delays other commands.
-const MAX_PAGE_KEYS: usize = 1024;
-const MAX_PAGE_BYTES: usize = 128 * 1024;
 
 /// Returns the row of a version, if it expires. It is never due before its commit, so that it isn't added to a part
 /// of the queue that was read long ago.
@@ -56,7 +54,7 @@ pub fn read_page(view: &dyn View, range: &KeyRange) -> Result<DuePage> {
     let mut size_bytes = 0;
     for entry in view.scan(Family::Expiry, range, Direction::Forward) {
         let (row, _) = entry?;
-        if page.keys.len() >= MAX_PAGE_KEYS || size_bytes >= MAX_PAGE_BYTES {
+        if page.keys.len() >= MAX_EXPIRY_PAGE_KEYS || size_bytes >= MAX_EXPIRY_PAGE_BYTES {
             page.rest = Some(KeyRange::new(row, range.end.clone()));
             break;
         }

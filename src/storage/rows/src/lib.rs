@@ -12,4 +12,5 @@ pub mod expiry_queue;
 pub mod mvcc;
 pub mod pending_operations;
 pub mod shard_history;
+mod tuning;
 mod varint;

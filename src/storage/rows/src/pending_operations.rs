@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Further operations are not observed. If this many are pending, some of them will be overdue anyway.
-const SLOTS: usize = 128;
+use crate::tuning::PENDING_OPERATION_SLOTS;
+
 const FREE: u64 = 0;
 /// The lowest bits of a slot contain the kind of its operation.
 const KIND_BITS: u32 = 8;
@@ -61,7 +61,9 @@ impl Default for PendingOperations {
     fn default() -> Self {
         Self {
             clock_ms: AtomicU64::new(0),
-            slots: (0..SLOTS).map(|_| Slot::default()).collect(),
+            slots: (0..PENDING_OPERATION_SLOTS)
+                .map(|_| Slot::default())
+                .collect(),
         }
     }
 }
@@ -75,7 +77,7 @@ impl PendingOperations {
     /// Like [`begin`](Self::begin), with an additional allowance for transferring `size_bytes` at 8 MB/s.
     pub fn begin_large(&self, kind: DiskOperation, size_bytes: u64) -> PendingOperation<'_> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static FIRST_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SLOTS);
+        thread_local!(static FIRST_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed) % PENDING_OPERATION_SLOTS);
 
         let allowance_ms = kind.allowance().as_millis() as u64 + size_bytes / 8_000;
         let due_ms = self.clock_ms.load(Ordering::Relaxed) + allowance_ms;

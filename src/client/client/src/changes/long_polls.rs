@@ -15,23 +15,11 @@ use tokio::time::{Instant, sleep};
 use super::pages::page_from_proto;
 use super::shard_request::ShardRequest;
 use crate::Client;
+use crate::tuning;
 use kvorum_changelog::ChangelogPage;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
 use kvorum_types::{KeyRange, Result, Timestamp};
-
-/// How long a replica waits for changes before it replies that there are none: this time multiplied by the number of
-/// shards, within the two limits.
-const WAIT_PER_SHARD: Duration = Duration::from_millis(20);
-const MIN_WAIT: Duration = Duration::from_millis(500);
-const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The lower limit grows with the subscriptions of the process, but only this far: a subscriber needs as long to notice
-/// that its replica is cut off.
-const WAIT_PER_SUBSCRIPTION: Duration = Duration::from_millis(2);
-const MAX_SHARED_WAIT: Duration = Duration::from_millis(1500);
-/// Finding the ranges without a long poll takes a pass over all shards. So the restart waits one millisecond for each such
-/// number of shards, and then includes all long polls that have ended meanwhile.
-const SHARDS_PER_RESTART_MS: u32 = 50;
 
 /// The number of [`LongPolls`] in this process.
 static SUBSCRIPTIONS: AtomicU32 = AtomicU32::new(0);
@@ -75,7 +63,7 @@ impl LongPolls {
 
     /// Whether the long polls should have advanced the subscription by now.
     pub fn are_stalled(&self) -> bool {
-        self.advanced_at.elapsed() > self.wait() + MIN_WAIT / 2
+        self.advanced_at.elapsed() > self.wait() + tuning::MIN_POLL_WAIT / 2
     }
 
     /// Returns how long a long poll lasts if there are no changes.
@@ -115,15 +103,16 @@ impl LongPolls {
             return std::future::pending().await;
         };
         self.waiting_ranges.remove(&range);
-        let pause = Duration::from_millis((self.shards / SHARDS_PER_RESTART_MS).into());
+        let pause = Duration::from_millis((self.shards / tuning::SHARDS_PER_RESTART_MS).into());
         self.restart_at.get_or_insert(Instant::now() + pause);
         result
     }
 }
 
 fn wait_for(shards: u32, subscriptions: u32) -> Duration {
-    let min_wait = (WAIT_PER_SUBSCRIPTION * subscriptions).clamp(MIN_WAIT, MAX_SHARED_WAIT);
-    (WAIT_PER_SHARD * shards).clamp(min_wait, MAX_WAIT)
+    let min_wait = (tuning::POLL_WAIT_PER_SUBSCRIPTION * subscriptions)
+        .clamp(tuning::MIN_POLL_WAIT, tuning::MAX_SHARED_POLL_WAIT);
+    (tuning::POLL_WAIT_PER_SHARD * shards).clamp(min_wait, tuning::MAX_POLL_WAIT)
 }
 
 async fn poll(
@@ -155,11 +144,12 @@ async fn poll(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tuning::MAX_POLL_WAIT;
 
     #[test]
     fn many_idle_subscriptions_poll_less_often() {
         let polls_per_s = |count| u128::from(count) * 1000 / wait_for(1, count).as_millis();
         assert_eq!([1, 250, 750, 1000].map(polls_per_s), [2, 500, 500, 666]);
-        assert_eq!(wait_for(1000, 1000), MAX_WAIT);
+        assert_eq!(wait_for(1000, 1000), MAX_POLL_WAIT);
     }
 }

@@ -15,13 +15,13 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::tuning::{BUFFERED_BATCHES, CHANGES_CALL_DEADLINE};
 use crate::{Client, Row, ScanOptions};
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_protocol::validate;
@@ -30,14 +30,6 @@ use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
 pub use consumer::{Consumer, ConsumerStatus, NamedConsumers};
 pub use parts::{TransactionPart, TransactionParts};
 pub use wait::KeyWait;
-
-/// The maximum number of batches of events that are buffered for the application.
-const BUFFERED_BATCHES: usize = 2;
-
-/// The deadline of each request that a subscription sends. Failed requests are retried.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
-/// The deadline is doubled after each failure, up to this limit.
-const MAX_CALL_DEADLINE: Duration = Duration::from_secs(160);
 
 /// The position where a subscription starts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -245,7 +237,7 @@ impl Client {
         );
         let subscriber = subscriber::Subscriber {
             // The client's deadline doesn't apply to the stream, which has no end.
-            client: self.with_deadline(CALL_DEADLINE),
+            client: self.with_deadline(CHANGES_CALL_DEADLINE),
             origin: Arc::new(cursor),
             key_ranges: key_ranges.clone(),
             before_images: options.before_images,

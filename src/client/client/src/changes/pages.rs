@@ -2,13 +2,10 @@
 
 use super::shard_request::ShardRequest;
 use crate::Client;
+use crate::tuning::LOCKED_BACKOFF;
 use kvorum_changelog::{ChangelogPage, ChangelogRequest};
-use kvorum_pacing::Backoff;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{Changes, Epoch, Error, KeyRange, Result, Timestamp};
-
-/// The pauses while no shard can make progress because of locks. Most locks are released within milliseconds.
-pub(super) const LOCKED_BACKOFF: Backoff = Backoff::from_millis(2, 100);
 
 /// Converts a reply to a page. The merger checks that the page is consistent.
 pub(super) fn page_from_proto(

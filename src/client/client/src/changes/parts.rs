@@ -3,8 +3,8 @@
 use tokio::time::{Instant, sleep};
 
 use super::subscriber::warn_occasionally;
-use super::{CALL_DEADLINE, MAX_CALL_DEADLINE};
 use crate::Client;
+use crate::tuning::{CHANGES_CALL_DEADLINE, MAX_CHANGES_CALL_DEADLINE};
 use kvorum_pacing::Backoff;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Change, Changes, KeyRange, Result, Timestamp};
@@ -60,12 +60,12 @@ impl TransactionParts {
     /// `TooOld` if the changelog no longer contains the transaction.
     pub async fn next(&mut self) -> Result<Option<TransactionPart>> {
         let mut last_warning_at = Instant::now();
-        let mut deadline = CALL_DEADLINE;
+        let mut deadline = CHANGES_CALL_DEADLINE;
         loop {
             self.client = self.client.with_deadline(deadline);
             match self.try_next().await {
                 Err(error) if is_transient(&error) => {
-                    deadline = (2 * deadline).min(MAX_CALL_DEADLINE);
+                    deadline = (2 * deadline).min(MAX_CHANGES_CALL_DEADLINE);
                     warn_occasionally(&mut last_warning_at, &error);
                     sleep(Backoff::REQUEST.steady_delay()).await;
                 }

@@ -39,32 +39,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::long_polls::LongPolls;
-use super::pages::LOCKED_BACKOFF;
 use super::shard_request::ShardRequest;
 use super::{ChangeEvent, Delivery, Oversized, Since};
+use crate::tuning;
 use crate::{Client, ScanOptions};
 use kvorum_changelog::{ChangelogMerger, ChangelogRequest, Cursor, CursorState};
 use kvorum_pacing::Backoff;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp, key_after};
-
-/// The maximum total size of buffered changes, in bytes. The changes of a shard are buffered until the other
-/// shards have caught up. Each shard may use an equal part.
-const BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// The maximum number of shards that are read concurrently.
-const SHARDS_AT_A_TIME: usize = 16;
-/// The minimum pause between two rounds. Changes committed during the pause are read together.
-const ROUND_PAUSE: Duration = Duration::from_millis(2);
-/// With many shards, the pause is longer: this time multiplied by the number of shards, because each round
-/// sends a request to every shard.
-const ROUND_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
-/// The longest interval between progress events.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between warnings about a persistent error.
-const WARN_EVERY: Duration = Duration::from_secs(10);
-const MAX_BATCH_EVENTS: usize = 512;
-/// Once the events of a batch reach this size in bytes, the batch is complete.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
 
 pub(super) struct Subscriber {
     pub(super) client: Client,
@@ -154,7 +136,7 @@ impl Subscriber {
             let shards = self.request_for_each_shard(merger).len();
             if has_changes && shards > 1 {
                 let shards = u32::try_from(shards).unwrap_or(u32::MAX);
-                sleep(ROUND_PAUSE.max(ROUND_PAUSE_PER_SHARD * shards)).await;
+                sleep(tuning::ROUND_PAUSE.max(tuning::ROUND_PAUSE_PER_SHARD * shards)).await;
                 continue;
             }
 
@@ -222,8 +204,8 @@ impl Subscriber {
     ) -> Result<bool> {
         let mut sent_any = false;
         let mut last_warning_at = Instant::now();
-        let mut lock_backoff = LOCKED_BACKOFF;
-        let mut deadline = super::CALL_DEADLINE;
+        let mut lock_backoff = tuning::LOCKED_BACKOFF;
+        let mut deadline = tuning::CHANGES_CALL_DEADLINE;
         while merger.watermark() < round_end {
             let before = merger.watermark();
             let FetchedPages {
@@ -234,7 +216,7 @@ impl Subscriber {
 
             if let Some(error) = transient_error {
                 // On a narrow link, a page with a large transaction needs longer.
-                deadline = (2 * deadline).min(super::MAX_CALL_DEADLINE);
+                deadline = (2 * deadline).min(tuning::MAX_CHANGES_CALL_DEADLINE);
                 warn_occasionally(&mut last_warning_at, &error);
                 sleep(Backoff::REQUEST.steady_delay()).await;
             } else if has_advanced {
@@ -259,7 +241,7 @@ impl Subscriber {
         deadline: Duration,
     ) -> Result<FetchedPages> {
         let client = self.client.with_deadline(deadline);
-        let share_bytes = BUFFER_BYTES / merger.ranges().len().max(1);
+        let share_bytes = tuning::CHANGES_BUFFER_BYTES / merger.ranges().len().max(1);
         let mut requests = merger.next_requests(share_bytes);
         requests.retain(|request| request.after < round_end);
         let requests = self.split_by_shard(requests.into_iter());
@@ -272,7 +254,7 @@ impl Subscriber {
             .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
             .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
             .map(|(request, up_to)| client.changes_up_to(request, up_to, self.before_images))
-            .buffer_unordered(SHARDS_AT_A_TIME);
+            .buffer_unordered(tuning::CHANGES_CONCURRENT_SHARDS);
 
         let mut fetched = FetchedPages::default();
         while let Some(page) = pages.next().await {
@@ -297,8 +279,8 @@ impl Subscriber {
         loop {
             let mut batch = Vec::new();
             let mut size_bytes = 0;
-            while batch.len() < MAX_BATCH_EVENTS
-                && size_bytes < MAX_BATCH_BYTES
+            while batch.len() < tuning::MAX_CHANGES_BATCH_EVENTS
+                && size_bytes < tuning::MAX_CHANGES_BATCH_BYTES
                 && let Some(changes) = merger.next()
             {
                 // The merger returns a transaction without changes in place of one that is too large.
@@ -346,7 +328,7 @@ impl Subscriber {
             .map_err(|_| stream_dropped())
     }
 
-    /// Waits until a shard has changes, progress is requested, or [`PROGRESS_INTERVAL`] has passed. Long
+    /// Waits until a shard has changes, progress is requested, or `PROGRESS_INTERVAL` has passed. Long
     /// polls that have not ended are kept for the next call, because they can't be cancelled at the node.
     async fn wait_for_long_polls(
         &mut self,
@@ -355,7 +337,7 @@ impl Subscriber {
     ) -> Result<WaitOutcome> {
         // Return after this time even if nothing has happened. The caller then reports its progress or, if a
         // shard was unreachable, tries other replicas.
-        let until = Instant::now() + PROGRESS_INTERVAL;
+        let until = Instant::now() + tuning::PROGRESS_INTERVAL;
         let future_target = self.future_target;
         self.start_long_polls(merger, long_polls);
         loop {
@@ -490,7 +472,9 @@ impl Subscriber {
             };
             size_bytes += row.key.len() + row.record.value.len();
             batch.push(self.delivery(ChangeEvent::Row(row), position));
-            if batch.len() >= MAX_BATCH_EVENTS || size_bytes >= MAX_BATCH_BYTES {
+            if batch.len() >= tuning::MAX_CHANGES_BATCH_EVENTS
+                || size_bytes >= tuning::MAX_CHANGES_BATCH_BYTES
+            {
                 size_bytes = 0;
                 self.send(std::mem::take(&mut batch)).await?;
             }
@@ -505,7 +489,7 @@ impl Subscriber {
 /// the buffer is full. But if it continued up to `round_end`, a page of every shard would be buffered. The limit is then
 /// the lowest position of any range with buffered changes: that is just enough to deliver the changes of that range.
 fn read_ahead_limit(merger: &ChangelogMerger, round_end: Timestamp) -> Timestamp {
-    if merger.buffered() <= BUFFER_BYTES {
+    if merger.buffered() <= tuning::CHANGES_BUFFER_BYTES {
         return round_end;
     }
     let buffering = merger.ranges().iter().filter(|range| range.buffered > 0);
@@ -527,9 +511,9 @@ fn stream_dropped() -> Error {
     Error::denied("the stream of changes was dropped")
 }
 
-/// Logs a warning about a transient error, but at most once in [`WARN_EVERY`].
+/// Logs a warning about a transient error, but at most once in `CHANGES_WARN_INTERVAL`.
 pub(super) fn warn_occasionally(last_warning_at: &mut Instant, error: &Error) {
-    if last_warning_at.elapsed() >= WARN_EVERY {
+    if last_warning_at.elapsed() >= tuning::CHANGES_WARN_INTERVAL {
         tracing::warn!(%error, "changes can't be read at the moment; retrying");
         *last_warning_at = Instant::now();
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{CALL_DEADLINE, ChangeEvent, Since, SubscribeOptions};
+use super::{ChangeEvent, Since, SubscribeOptions};
 use crate::Client;
+use crate::tuning::CHANGES_CALL_DEADLINE;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::validate;
 use kvorum_types::{ErrorKind, KeyRange, Record, Result, Timestamp};
@@ -55,7 +56,7 @@ impl Client {
     ) -> Result<KeyWait> {
         validate::key(key.as_ref())?;
         let key = Bytes::copy_from_slice(key.as_ref());
-        let client = self.with_deadline(CALL_DEADLINE);
+        let client = self.with_deadline(CHANGES_CALL_DEADLINE);
         match tokio::time::timeout(timeout, client.wait_with_retries(&key, seen)).await {
             Ok(record) => record.map(KeyWait::Changed),
             Err(_elapsed) => Ok(KeyWait::TimedOut),

@@ -3,15 +3,11 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 
+use crate::tuning::{DELETE_PAGE_KEY_BYTES, DELETE_PAGE_KEYS};
 use crate::{Batch, BatchResult, Client, Row, ScanOptions, Written};
 use kvorum_protocol::validate;
 use kvorum_routing::calls::index_pacer::IndexPacer;
 use kvorum_types::{Error, ErrorCause, ErrorKind, KeyRange, Result, Timestamp, key_after};
-
-/// The maximum number of keys that are read and deleted at a time.
-const PAGE_KEYS: u64 = 1000;
-/// The maximum total size of these keys.
-const PAGE_KEY_BYTES: u64 = 1024 * 1024;
 
 /// The result of one batch of deletions.
 struct DeletedBatch {
@@ -103,8 +99,8 @@ impl Client {
         options.key_range()?;
         let mut options = options
             .keys_only()
-            .limit_rows(PAGE_KEYS)
-            .limit_bytes(PAGE_KEY_BYTES);
+            .limit_rows(DELETE_PAGE_KEYS)
+            .limit_bytes(DELETE_PAGE_KEY_BYTES);
         let began = self.timestamp().await?;
         let mut last_commit = began;
         let mut pacer = IndexPacer::new(&self.connection);

@@ -5,6 +5,7 @@ use futures::StreamExt;
 use tokio::time::Instant;
 
 use crate::Client;
+use crate::tuning::GET_MANY_CONCURRENT_SHARDS;
 use kvorum_load_balancer::ReadPolicy;
 use kvorum_platform::run_concurrently;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -15,9 +16,6 @@ use kvorum_routing::replica_reads::ReadRouting;
 use kvorum_routing::request::{SendMode, expect_reply};
 use kvorum_routing::router::{Destination, RequestTarget};
 use kvorum_types::{NodeId, ReadAt, ReadInfo, Record, Result, Timestamp};
-
-/// The maximum number of shards that `get_many` reads concurrently.
-const SHARDS_AT_A_TIME: usize = 16;
 
 /// The result of [`Client::read`] and [`Client::get_explained`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -301,7 +299,7 @@ impl MultiGet<'_> {
                     .await;
                 (group, answer)
             });
-        let mut answers = run_concurrently(reads, SHARDS_AT_A_TIME);
+        let mut answers = run_concurrently(reads, GET_MANY_CONCURRENT_SHARDS);
         let mut left = Vec::new();
         while let Some((group, answer)) = answers.next().await {
             match answer? {

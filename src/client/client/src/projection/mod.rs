@@ -18,6 +18,7 @@ use bytes::Bytes;
 use crate::changes::{ChangeEvent, SubscribeOptions};
 use crate::sink::driver::{Driver, DriverOptions};
 use crate::sink::{SinkHandle, SinkInfo, SinkStatus, TargetOptions};
+use crate::tuning;
 use crate::{Client, ScanOptions, Txn};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::{convert, validate};
@@ -28,21 +29,6 @@ use writer::ProjectionWriter;
 pub type ProjectionHandle = SinkHandle;
 /// The status of a running projection.
 pub type ProjectionStatus = SinkStatus;
-
-/// The default maximum number of events in a transaction.
-const BATCH_EVENTS: usize = 256;
-/// When the events of a transaction have this total size, no more events are added to it. This is the default
-/// of [`ProjectionBuilder::batch_bytes`].
-const BATCH_BYTES: usize = 1024 * 1024;
-/// The default interval of checkpoint updates if there are no changes.
-const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The time limit for all attempts of a transaction together.
-const TRANSACTION_DEADLINE: Duration = Duration::from_secs(10);
-/// The maximum number of attempts to open a projection. An attempt is repeated only if its outcome is
-/// unknown.
-const MAX_OPEN_ATTEMPTS: u32 = 3;
-/// The maximum number of keys that [`clear_prefix`] deletes in one transaction.
-const CLEAR_PAGE_KEYS: u64 = 1000;
 
 /// A read model that is derived from changes and stored in the cluster. Implement this trait, then run the
 /// projection with [`Client::projection`].
@@ -136,10 +122,10 @@ pub trait Projection: Send + Sync + 'static {
 pub async fn clear_prefix(txn: &Txn, prefix: impl AsRef<[u8]>) -> Result<bool> {
     let options = ScanOptions::prefix(prefix)
         .keys_only()
-        .limit_rows(CLEAR_PAGE_KEYS);
+        .limit_rows(tuning::CLEAR_PAGE_KEYS);
     let rows = txn.scan(options).collect_rows().await?;
     rows.iter().try_for_each(|row| txn.delete(&row.key))?;
-    Ok(rows.len() as u64 == CLEAR_PAGE_KEYS)
+    Ok(rows.len() as u64 == tuning::CLEAR_PAGE_KEYS)
 }
 
 /// The options of a projection. Created by [`Client::projection`]; [`start`](Self::start) runs it.
@@ -167,11 +153,11 @@ impl Client {
             projection,
             checkpoint: format!("projection/{name}").into(),
             limits: TargetOptions {
-                batch_events: BATCH_EVENTS,
-                batch_bytes: BATCH_BYTES,
+                batch_events: tuning::PROJECTION_BATCH_EVENTS,
+                batch_bytes: tuning::PROJECTION_BATCH_BYTES,
                 before_images: false,
             },
-            idle: IDLE_INTERVAL,
+            idle: tuning::PROJECTION_IDLE_INTERVAL,
             restart: false,
         }
     }
@@ -242,7 +228,7 @@ impl<P: Projection> ProjectionBuilder<P> {
     /// If a shard is unavailable, the projection retries.
     pub async fn start(self) -> Result<ProjectionHandle> {
         Ok(SinkHandle::spawn(
-            self.take_over(TRANSACTION_DEADLINE).await?,
+            self.take_over(tuning::PROJECTION_TXN_DEADLINE).await?,
         ))
     }
 
@@ -284,7 +270,8 @@ impl<P: Projection> ProjectionBuilder<P> {
                 Ok(()) => break,
                 // The transaction can safely be repeated, even if this attempt was committed.
                 Err(error)
-                    if error.kind == ErrorKind::Undetermined && attempt < MAX_OPEN_ATTEMPTS => {}
+                    if error.kind == ErrorKind::Undetermined
+                        && attempt < tuning::MAX_OPEN_ATTEMPTS => {}
                 Err(error) => return Err(error),
             }
         }

@@ -16,12 +16,10 @@ use super::Projection;
 use crate::sink::checkpoint::{Checkpoint, Position};
 use crate::sink::driver::BatchError;
 use crate::sink::{SinkBatch, SinkInfo, Target, TargetOptions, TargetState};
+use crate::tuning::MAX_PROJECTION_ATTEMPTS;
 use crate::{ChangeEvent, Client, Delivery, Since, TransactionBuilder, Txn};
 use kvorum_protocol::convert;
 use kvorum_types::{Error, Record, Result};
-
-/// The number of attempts before a transaction is tried with fewer events.
-const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) struct ProjectionWriter<P> {
     pub(super) client: Client,
@@ -222,7 +220,7 @@ impl<P: Projection> ProjectionWriter<P> {
             .transaction()
             .label(self.describe())
             .deadline(self.deadline)
-            .max_attempts(MAX_ATTEMPTS)
+            .max_attempts(MAX_PROJECTION_ATTEMPTS)
     }
 
     /// Adds a description of the event to an error.

@@ -25,6 +25,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use super::Sagas;
 use super::running::RunningAttempts;
 use super::task::Task;
+use crate::tuning;
 use crate::{Client, Txn};
 use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskToken};
@@ -35,18 +36,10 @@ use kvorum_protocol::v1::SagaTask;
 use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
-use kvorum_routing::calls::task_queue::{POLL_WAIT, is_permanent, new_poll, sendable_output};
+use kvorum_routing::calls::task_queue::{is_permanent, new_poll, sendable_output};
 use kvorum_routing::request::expect_reply;
+use kvorum_routing::tuning::TASK_POLL_WAIT;
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// How long a worker tries to report a result.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time after which a handler notices that its task is cancelled.
-const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which the list of shards is refreshed.
-const SHARD_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a poll was refused. It also limits the rate of warnings.
-const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
 type ActivityHandler =
     Box<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
@@ -223,7 +216,7 @@ impl SagaWorker {
         {
             running.abort.cancel();
             // Wait until the aborted tasks have reported their failure.
-            let _ = timeout(REPORT_TIMEOUT, running.tracker.wait()).await;
+            let _ = timeout(tuning::WORKER_REPORT_TIMEOUT, running.tracker.wait()).await;
         }
         Ok(())
     }
@@ -279,7 +272,7 @@ impl RunningWorker {
 
             if self
                 .stop
-                .run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL))
+                .run_until_cancelled(sleep(tuning::SHARD_REFRESH_INTERVAL))
                 .await
                 .is_none()
             {
@@ -357,7 +350,7 @@ impl RunningWorker {
             concurrency,
             ..
         } = &self.worker;
-        let client = client.with_deadline(POLL_WAIT + Duration::from_secs(5));
+        let client = client.with_deadline(TASK_POLL_WAIT + Duration::from_secs(5));
         while let Some(slot) = self.free_slots(*concurrency).await {
             // Don't cancel this poll when the worker stops, because the reply may contain tasks.
             match client
@@ -368,7 +361,7 @@ impl RunningWorker {
                 Ok(tasks) if tasks.is_empty() => {
                     let wait = client
                         .connection
-                        .wait_for_saga_tasks(queue, name, POLL_WAIT);
+                        .wait_for_saga_tasks(queue, name, TASK_POLL_WAIT);
                     if let Some(Err(error)) = self.stop.run_until_cancelled(wait).await {
                         self.pause(&error).await;
                     }
@@ -382,7 +375,9 @@ impl RunningWorker {
     async fn pause(&self, error: &Error) {
         if is_permanent(error) {
             tracing::warn!(queue = self.worker.queue, %error, "a poll for saga tasks was refused; retrying");
-            self.stop.run_until_cancelled(sleep(REFUSAL_PAUSE)).await;
+            self.stop
+                .run_until_cancelled(sleep(tuning::REFUSAL_PAUSE))
+                .await;
         } else {
             tracing::debug!(queue = self.worker.queue, %error, "cannot poll saga tasks; retrying");
             sleep(Backoff::REQUEST.steady_delay()).await;
@@ -390,11 +385,11 @@ impl RunningWorker {
     }
 
     async fn poll_shard(&self, shard_key: &Bytes, max: usize) -> Result<Vec<SagaTask>> {
-        let poll = new_poll(&self.worker.queue, &self.worker.name, max, POLL_WAIT);
+        let poll = new_poll(&self.worker.queue, &self.worker.name, max, TASK_POLL_WAIT);
         let client = self
             .worker
             .client
-            .with_deadline(POLL_WAIT + Duration::from_secs(5));
+            .with_deadline(TASK_POLL_WAIT + Duration::from_secs(5));
         let mut reply = std::pin::pin!(
             client
                 .connection
@@ -568,10 +563,11 @@ impl RunningWorker {
     /// cancelled.
     async fn heartbeat(&self, task: &SagaTask, cancelled: &CancellationToken) {
         let timeout = match task.heartbeat_ms {
-            0 => REPORT_TIMEOUT,
+            0 => tuning::WORKER_REPORT_TIMEOUT,
             heartbeat_ms => Duration::from_millis(heartbeat_ms),
         };
-        let interval = (timeout / 3).clamp(Duration::from_millis(1), MAX_HEARTBEAT_INTERVAL);
+        let interval =
+            (timeout / 3).clamp(Duration::from_millis(1), tuning::MAX_HEARTBEAT_INTERVAL);
         loop {
             sleep(interval).await;
             let client = self.worker.client.with_deadline(timeout);
@@ -612,7 +608,10 @@ impl RunningWorker {
             Err(failure) => Report::Failure(failure_to_proto(failure)),
         };
         let is_done = matches!(report, Report::Output(_));
-        let client = self.worker.client.with_deadline(REPORT_TIMEOUT);
+        let client = self
+            .worker
+            .client
+            .with_deadline(tuning::WORKER_REPORT_TIMEOUT);
         let SagaWorker { queue, name, .. } = &self.worker;
         let next = wants_next.then(|| new_poll(queue, name, 1, Duration::ZERO));
         match client

@@ -1,7 +1,6 @@
 //! The events that a target has refused, as JSON values in the source cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,6 +9,7 @@ use serde_json::json;
 use super::event::SinkEvent;
 use super::info::SinkInfo;
 use super::status::{Progress, SinkStatus};
+use crate::tuning::DEAD_LETTER_COUNT_INTERVAL;
 use crate::{Client, ScanOptions};
 use kvorum_protocol::convert;
 use kvorum_routing::retry::is_transient;
@@ -20,7 +20,6 @@ const MAX_DEAD_LETTERS: u64 = 10_000;
 /// The maximum size of a value that a dead letter includes.
 const MAX_VALUE_BYTES: usize = 64 * 1024;
 const MAX_REASON_CHARS: usize = 2048;
-const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct DeadLetters {
     client: Client,
@@ -98,7 +97,7 @@ impl DeadLetters {
         loop {
             match self.count().await {
                 Err(error) if !is_transient(&error) => return Err(error),
-                _ => tokio::time::sleep(COUNT_INTERVAL).await,
+                _ => tokio::time::sleep(DEAD_LETTER_COUNT_INTERVAL).await,
             }
         }
     }

@@ -46,14 +46,12 @@ use super::read_ahead::ReadAhead;
 use super::registration::{Registration, SavedProgress};
 use super::status::{Progress, SinkState};
 use super::target::{Target, TargetOptions, TargetState};
+use crate::tuning::SINK_WARN_INTERVAL;
 use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-
-/// The interval between warnings about a persistent error.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The settings in which sinks and projections differ.
 pub(crate) struct DriverOptions {
@@ -351,7 +349,7 @@ impl Driver {
         while is_transient(&error) {
             if self
                 .warned
-                .is_none_or(|warned| warned.elapsed() >= WARN_INTERVAL)
+                .is_none_or(|warned| warned.elapsed() >= SINK_WARN_INTERVAL)
             {
                 tracing::warn!(name = self.sink.name, %error, "changes can't be applied; retrying");
                 self.warned = Some(Instant::now());

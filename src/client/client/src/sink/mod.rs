@@ -56,6 +56,7 @@ pub use status::{SinkState, SinkStatus};
 pub use target::{Target, TargetOptions, TargetState};
 pub use verify::{Comparison, Difference, Verification};
 
+use crate::tuning::DEFAULT_SINK_LEASE;
 use crate::{Client, Since, SubscribeOptions};
 use dead_letters::DeadLetters;
 use driver::{Driver, DriverOptions};
@@ -65,7 +66,6 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, limits};
 use omit::OmittedFields;
 use registration::Registration;
 
-const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 const DRIVER_OPTIONS: DriverOptions = DriverOptions {
     since: Since::Scan,
     idle: Duration::from_secs(1),
@@ -104,7 +104,7 @@ impl Client {
             is_first_run: false,
             allows_empty_source: false,
             dead_letters: None,
-            lease: DEFAULT_LEASE,
+            lease: DEFAULT_SINK_LEASE,
         }
     }
 }

@@ -31,14 +31,13 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::checkpoint::Position;
 use super::info::SinkInfo;
 use super::status::{Progress, SinkState, SinkStatus};
+use crate::tuning::MAX_SINK_RENEWAL_INTERVAL;
 use crate::{Client, Cursor, CursorState};
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::{convert, v1};
 use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-/// The maximum interval of renewals, and of a standby's attempts to take over.
-const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of characters of an error or an address that are reported.
 const MAX_TEXT_CHARS: usize = 700;
 /// The epoch of a process without the lease. It is also the epoch of the default `OwnRecord`.
@@ -128,7 +127,7 @@ impl Registration {
 
     /// Returns the interval of renewals, and of a standby's attempts to take over.
     pub(super) fn interval(&self) -> Duration {
-        (self.lease / 5).min(MAX_INTERVAL)
+        (self.lease / 5).min(MAX_SINK_RENEWAL_INTERVAL)
     }
 
     /// Tries to obtain the lease, and returns whether this process has it. `reset` is for a rebuild: it takes the lease

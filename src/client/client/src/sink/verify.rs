@@ -13,13 +13,13 @@ use bytes::Bytes;
 
 use super::checkpoint::Checkpoint;
 use super::info::SinkInfo;
+use crate::tuning::LEASES_PER_LOOKUP;
 use crate::{ChangeEvent, ChangeStream, Client, Cursor, CursorState, Row, Since, SubscribeOptions};
 use kvorum_protocol::convert;
 use kvorum_types::{Error, Expiry, Record, Result, Timestamp};
 
 /// The maximum length of [`Verification::examples`].
 const MAX_EXAMPLES: usize = 100;
-const LEASES_PER_LOOKUP: usize = 1_000;
 
 kvorum_types::named_enum! {
     /// How a key differs between the source and the target.

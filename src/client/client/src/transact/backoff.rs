@@ -18,22 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Priority;
+use crate::tuning;
 use kvorum_pacing::Backoff;
 use kvorum_types::Error;
-
-/// The upper limit of the first wait is the duration of the failed attempt, but at least this value. With a
-/// much lower limit, two transactions that have conflicted would run at the same time again.
-const MIN_BASE_MS: u64 = 4;
-/// When the upper limit of a wait is calculated, a failed attempt that took longer counts as if it had taken
-/// only this time.
-const MAX_BASE_MS: u64 = 100;
-/// The upper limit of the waits grows with each conflict, up to this multiple of the first upper limit. The
-/// waits are then long enough for about sixty transactions to write the same key one after the other.
-const MAX_FACTOR: u64 = 64;
-/// The limit of any wait, before the priority is applied.
-const MAX_CEILING_MS: u64 = 2000;
-/// Low priority multiplies the waits by this factor, and high priority divides them by it.
-const PRIORITY_FACTOR: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct ConflictBackoff {
@@ -66,9 +53,12 @@ impl ConflictBackoff {
         jitter: f64,
     ) -> Duration {
         let attempt_ms = u64::try_from(attempt_time.as_millis()).unwrap_or(u64::MAX);
-        let base = attempt_ms.clamp(MIN_BASE_MS, MAX_BASE_MS);
-        let ceiling = Backoff::from_millis(base, (base * MAX_FACTOR).min(MAX_CEILING_MS))
-            .ceiling(self.doublings);
+        let base = attempt_ms.clamp(tuning::MIN_BACKOFF_BASE_MS, tuning::MAX_BACKOFF_BASE_MS);
+        let ceiling = Backoff::from_millis(
+            base,
+            (base * tuning::MAX_BACKOFF_FACTOR).min(tuning::MAX_BACKOFF_CEILING_MS),
+        )
+        .ceiling(self.doublings);
 
         // Raise the limit for the next wait.
         let key = error
@@ -80,9 +70,9 @@ impl ConflictBackoff {
         self.last_key = key;
 
         let ceiling = match self.priority {
-            Priority::Low => ceiling * PRIORITY_FACTOR,
+            Priority::Low => ceiling * tuning::PRIORITY_FACTOR,
             Priority::Normal => ceiling,
-            Priority::High => ceiling / PRIORITY_FACTOR,
+            Priority::High => ceiling / tuning::PRIORITY_FACTOR,
         };
         ceiling.mul_f64(jitter.clamp(0.0, 1.0))
     }

@@ -16,12 +16,10 @@ use bytes::Bytes;
 use super::reader::{RetryHints, TxnReader};
 use super::txn::Txn;
 use crate::Client;
+use crate::tuning::OPTIMISTIC_ATTEMPTS;
 use kvorum_protocol::convert;
 use kvorum_routing::calls::locks::HeldLocks;
 use kvorum_types::{ConflictReason, Error, KeyRange, limits};
-
-/// The number of failed attempts after which a transaction locks the keys of its conflicts.
-const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
 /// What the error of a failed attempt says about its conflict.
 struct ConflictCause<'e> {

@@ -29,15 +29,11 @@ pub use snapshot::TxnSnapshot;
 pub use txn::Txn;
 
 use crate::Client;
+use crate::tuning::{AMPLE_ATTEMPT_TIME, MIN_ATTEMPT_TIME};
 use backoff::ConflictBackoff;
 use kvorum_routing::Deadline;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 use lock_plan::LockPlan;
-
-/// The minimum time that must be left for another attempt.
-const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(5);
-/// If this much time is left, there is another attempt, even if the last one took longer.
-const AMPLE_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 
 /// The priority of a transaction. After a conflict, a transaction with a higher priority waits for a shorter
 /// time before its next attempt. This makes it more likely that the transaction is committed, but doesn't

@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::tuning::MAX_REFRESHABLE_READS;
 use crate::{Client, Row};
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_routing::calls::locks::{HeldLocks, LockedRead, LockedReadOptions};
@@ -34,9 +35,6 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Conflict, ConflictReason, Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, limits,
 };
-
-/// A refresh of this many locking reads fixes the timestamp, because each further one would read all of them again.
-const MAX_REFRESHABLE_READS: usize = 16;
 
 /// The locking reads of an attempt, which a read refresh checks again.
 #[derive(Default)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::locks::CANCELLABLE_AFTER;
 use crate::Connection;
 use crate::request::unexpected_reply;
+use crate::tuning::CANCELLABLE_AFTER;
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::{convert, v1, validate};

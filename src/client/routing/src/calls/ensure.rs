@@ -12,22 +12,14 @@
 //! - The active version has the wanted definition, but a unique index with another definition is being built. That
 //!   build could reject writes that are valid for this program.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, sleep};
 
+use crate::tuning::{BUILD_POLL_INTERVAL, BUILD_STALL_TIMEOUT, WITHDRAWAL_POLLS};
 use crate::{Connection, Deadline};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_protocol::v1::{self, IndexProgress, IndexRecord, IndexSpec, IndexVersion};
 use kvorum_types::{DuplicateValue, Error, ErrorKind, Result};
-
-/// The interval at which the progress of a build is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a program checks whether a withdrawn version is gone. Its deletion continues after that.
-const WITHDRAWAL_POLLS: u32 = 50;
-/// How long a build may show no progress without reporting an error, unless the client's deadline is longer.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The next action of [`Connection::ensure_index`].
 #[derive(Clone, PartialEq, Debug)]
@@ -104,9 +96,10 @@ impl BuildWatch {
     /// build may fail, or may show no progress.
     fn has_expired(&self, now: Instant, deadline: Deadline) -> bool {
         match deadline {
-            Deadline::At(moment) => now + POLL_INTERVAL >= moment,
+            Deadline::At(moment) => now + BUILD_POLL_INTERVAL >= moment,
             Deadline::After(wait) => {
-                now - self.healthy_at >= wait || now - self.changed_at >= wait.max(STALL_TIMEOUT)
+                now - self.healthy_at >= wait
+                    || now - self.changed_at >= wait.max(BUILD_STALL_TIMEOUT)
             }
         }
     }
@@ -202,7 +195,7 @@ impl Connection {
                     spec.name, watch.status
                 )));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(BUILD_POLL_INTERVAL).await;
         }
     }
 
@@ -409,7 +402,7 @@ impl Connection {
             if now.id != record.id || !now.deleting_versions.contains(&version) {
                 break;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(BUILD_POLL_INTERVAL).await;
         }
     }
 }
@@ -472,6 +465,8 @@ pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use kvorum_definitions::index::{CatalogueEntry, SpecVersion};
     use kvorum_types::Timestamp;

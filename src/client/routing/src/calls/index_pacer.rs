@@ -8,18 +8,13 @@
 //! index            [  step 1  ][  step 2  ][  step 3  ]
 //! ```
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
 use crate::Connection;
+use crate::tuning::{INDEX_STEP_KEYS, INDEX_STEP_TIMEOUT};
 use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1::index_version_request::What;
 use kvorum_types::{KeyRange, Timestamp, key_after};
-
-const STEP_KEYS: usize = 2_000;
-/// An index that needs longer for a step is no longer waited for.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Paces one import or deletion. It never fails: the work ignores the indexes that its user may not read, and those that
 /// have halted or don't answer.
@@ -46,7 +41,7 @@ struct WriteStep {
 impl IndexPacer {
     pub fn new(connection: &Connection) -> Self {
         Self {
-            connection: connection.with_deadline(STEP_TIMEOUT),
+            connection: connection.with_deadline(INDEX_STEP_TIMEOUT),
             indexes: None,
             current: None,
             previous: None,
@@ -72,7 +67,7 @@ impl IndexPacer {
 
     /// Returns when the work may continue.
     pub async fn wait(&mut self) {
-        let Some(ended) = self.current.take_if(|step| step.keys >= STEP_KEYS) else {
+        let Some(ended) = self.current.take_if(|step| step.keys >= INDEX_STEP_KEYS) else {
             return;
         };
         let Some(step) = self.previous.replace(ended) else {

@@ -11,7 +11,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -21,24 +20,16 @@ use tokio::time::Instant;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
+use crate::tuning;
 use kvorum_protocol::v1::lock_reply::State;
 use kvorum_protocol::v1::lock_request::Action;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{
-    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, Result, Timestamp, limits,
+    Conflict, ConflictReason, Error, ErrorKind, KeyRange, Record, Result, Timestamp,
 };
 
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(limits::LOCK_TTL_MS / 3);
-/// How long a key counts as contended after a transaction had to wait in order to write it.
-const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
-const MAX_CONTENDED_KEYS: usize = 256;
-/// A transaction that has had locks for this long asks before its commit whether it was cancelled. A younger one saves
-/// this request, so a cancellation returns only after this time.
-pub(super) const CANCELLABLE_AFTER: Duration = Duration::from_millis(250);
-/// A request can time out this long before its deadline.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 const FIRST_ROUND: u32 = 1;
 
 /// The keys for which a transaction of this client has recently had to wait, each with the time of its commit. A
@@ -52,15 +43,15 @@ impl ContendedKeys {
         self.0
             .lock()
             .get(key)
-            .is_some_and(|seen| seen.elapsed() < CONTENTION_MEMORY)
+            .is_some_and(|seen| seen.elapsed() < tuning::CONTENTION_MEMORY)
     }
 
     fn insert<'k>(&self, added: impl Iterator<Item = &'k Bytes>) {
         let mut keys = self.0.lock();
         let now = Instant::now();
-        keys.retain(|_, seen| now - *seen < CONTENTION_MEMORY);
+        keys.retain(|_, seen| now - *seen < tuning::CONTENTION_MEMORY);
         for key in added {
-            if keys.len() < MAX_CONTENDED_KEYS || keys.contains_key(key) {
+            if keys.len() < tuning::MAX_CONTENDED_KEYS || keys.contains_key(key) {
                 keys.insert(key.clone(), now);
             }
         }
@@ -257,7 +248,7 @@ impl HeldLocks {
         let state = self.state.lock();
         let lock = state.current_wait.as_ref()?;
         let until = self.connection.deadline.until();
-        if until.is_ok_and(|until| until > Instant::now() + DEADLINE_MARGIN) {
+        if until.is_ok_and(|until| until > Instant::now() + tuning::LOCK_DEADLINE_MARGIN) {
             return None;
         }
         Some(Error::unavailable(format!(
@@ -286,7 +277,7 @@ impl HeldLocks {
     /// Fails with `Denied` if the transaction was cancelled. Asks the nodes if the locks are old enough.
     pub async fn check_before_commit(&self) -> Result<()> {
         let first_requested_at = self.state.lock().first_requested_at;
-        if first_requested_at.is_some_and(|at| at.elapsed() >= CANCELLABLE_AFTER) {
+        if first_requested_at.is_some_and(|at| at.elapsed() >= tuning::CANCELLABLE_AFTER) {
             Box::pin(self.renew()).await;
         }
         self.check_not_cancelled()
@@ -332,8 +323,10 @@ impl HeldLocks {
     pub fn keep_alive(self: &Arc<Self>) {
         let locks = self.clone();
         let renew = async move {
-            let mut ticks =
-                tokio::time::interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
+            let mut ticks = tokio::time::interval_at(
+                Instant::now() + tuning::LOCK_RENEWAL_INTERVAL,
+                tuning::LOCK_RENEWAL_INTERVAL,
+            );
             while locks.connection.deadline.until().is_ok() {
                 ticks.tick().await;
                 locks.renew().await;
@@ -397,7 +390,7 @@ impl HeldLocks {
     /// Renews or releases locks, with one request for each key. Errors are only logged, because locks expire.
     /// For a release, `round` is the round that ends.
     async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, round: u32) {
-        let connection = &self.connection.with_deadline(RENEWAL_INTERVAL);
+        let connection = &self.connection.with_deadline(tuning::LOCK_RENEWAL_INTERVAL);
         let mut calls = Vec::new();
         for key in keys {
             calls.push(async move {

@@ -14,24 +14,12 @@ use tokio::time::Instant;
 use crate::Connection;
 use crate::request::{SendMode, expect_reply};
 use crate::router::Destination;
+use crate::tuning;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::backup_request::What;
 use kvorum_protocol::v1::protection_request::Action;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_types::{Result, Timestamp};
-
-/// How long interrupted work can still be continued.
-const DEFAULT_TTL: Duration = Duration::from_hours(24);
-/// The time to live until the first renewal. Work that fails before then has nothing to continue.
-const INITIAL_TTL: Duration = Duration::from_mins(2);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// The lag below which a reader has caught up while it is still reading its backlog, as defined at
-/// [`HistoryProtection::follow`]. This is half of the shortest retention that a node allows, so the retention alone
-/// keeps the changes that the reader still needs.
-const BACKLOG_MAX_LAG_MS: u64 = 500;
-/// The lag below which a reader has caught up once it has read its backlog. This limit is higher because idle shards
-/// report their progress late: a reader can seem to lag even though it has read every change.
-const STREAMING_MAX_LAG_MS: u64 = 5000;
 
 impl Connection {
     /// Returns all protected timestamps, sorted by owner.
@@ -45,7 +33,7 @@ impl Connection {
         HistoryProtection {
             connection: self.clone(),
             owner,
-            ttl: DEFAULT_TTL,
+            ttl: tuning::DEFAULT_PROTECTION_TTL,
             known: KnownState::Unknown,
             following_since: None,
         }
@@ -96,13 +84,13 @@ impl HistoryProtection {
         let request = self.request(
             Action::Protect,
             self.connection.timestamp().await?,
-            INITIAL_TTL,
+            tuning::INITIAL_PROTECTION_TTL,
         );
         self.connection.protection_request(request).await.map(drop)
     }
 
     /// Keeps the history from `ts` on, and creates the protection if it is missing. Call this after each step of the
-    /// work: it does nothing within `RENEWAL_INTERVAL` of the last renewal.
+    /// work: it does nothing within `PROTECTION_RENEWAL_INTERVAL` of the last renewal.
     ///
     /// It never moves the protection back. A process that has stalled shares the protection with the process that has
     /// taken over its work. If the old process could move the protection back to its own timestamp, its
@@ -139,9 +127,9 @@ impl HistoryProtection {
         let following_since = *self.following_since.get_or_insert(now);
         let has_read_backlog = position >= following_since;
         let max_lag_ms = if has_read_backlog {
-            STREAMING_MAX_LAG_MS
+            tuning::STREAMING_MAX_LAG_MS
         } else {
-            BACKLOG_MAX_LAG_MS
+            tuning::BACKLOG_MAX_LAG_MS
         };
 
         let has_caught_up = now.ms() < position.ms() + max_lag_ms;
@@ -193,7 +181,7 @@ impl HistoryProtection {
     }
 
     fn is_recently_renewed(&self) -> bool {
-        matches!(self.known, KnownState::Renewed(at) if at.elapsed() < RENEWAL_INTERVAL)
+        matches!(self.known, KnownState::Renewed(at) if at.elapsed() < tuning::PROTECTION_RENEWAL_INTERVAL)
     }
 
     fn request(&self, action: Action, ts: Timestamp, ttl: Duration) -> v1::ProtectionRequest {

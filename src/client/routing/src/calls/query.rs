@@ -10,23 +10,19 @@
 //! 3. An expired row stays in the index until its deletion has been applied. If the index has such a row, repeat the
 //!    query until the row is gone. This also applies to an unsuitable row that has made the query fail.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::index::not_built;
 use crate::Connection;
 use crate::request::expect_reply;
+use crate::tuning::EXPIRY_POLL_INTERVAL;
 use kvorum_definitions::index::{Freshness, IndexKind};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_version_reply::What as ReplyKind;
 use kvorum_protocol::v1::index_version_request::What as RequestKind;
 use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-
-/// The pause before a query is repeated because its index contains an expired row.
-const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The version of an index that serves queries, as a client caches it.
 #[derive(Clone)]

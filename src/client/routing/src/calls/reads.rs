@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::replica_reads::ReadRouting;
 use crate::request::{SendMode, expect_reply};
 use crate::router::{Destination, RequestTarget};
+use crate::tuning::READ_CONCURRENT_SHARDS;
 use crate::{Connection, ConnectionState, ReadPolicy};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
@@ -29,9 +30,6 @@ impl Connection {
         at: Timestamp,
         max_bytes: usize,
     ) -> Result<Vec<Option<Record>>> {
-        /// The number of shards that are read at a time. It is small, because the reply of the first shard may already
-        /// fill `max_bytes`, and the other replies are then wasted.
-        const CONCURRENT_SHARDS: usize = 4;
         let at = snapshot_level(at)?;
         let until = self.deadline.until()?;
         let reading = self.routing();
@@ -48,7 +46,7 @@ impl Connection {
             // Read a page from each of the shards that have the first missing keys.
             let mut groups = self.shared.map.router().group_by_shard(keys, &left);
             groups.sort_unstable_by_key(|group| group[0]);
-            groups.truncate(CONCURRENT_SHARDS);
+            groups.truncate(READ_CONCURRENT_SHARDS);
             let reads = groups
                 .iter()
                 .map(|group| self.shared.get_from_shard(keys, group, at, reading, until));

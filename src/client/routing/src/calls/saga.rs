@@ -9,6 +9,7 @@ use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::{SendMode, expect_reply, unexpected_reply};
 use crate::router::{Destination, RequestTarget};
+use crate::tuning::MAX_SAGA_WAIT;
 use kvorum_definitions::saga::keys::{SAGA_OPEN, saga_row};
 use kvorum_definitions::saga::{MIN_LIFETIME_MS, check_payload};
 use kvorum_protocol::v1::saga_catalogue_request::What as CatalogueRequest;
@@ -23,8 +24,6 @@ use kvorum_protocol::v1::{
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result};
 
-/// The maximum time that one request waits for the end of a saga.
-const MAX_WAIT: Duration = Duration::from_secs(30);
 /// How long the start of a saga is retried. A retry is recognized only while the saga exists, which is at least
 /// `MIN_LIFETIME_MS`. Half of that time is left as a margin for delays and clock errors.
 const START_RETRY_WINDOW: Duration = Duration::from_millis(MIN_LIFETIME_MS / 2);
@@ -105,7 +104,7 @@ impl Connection {
         // Request the current state first, so that there is a state to return if the later requests fail.
         let mut saga = client.saga(id).await?;
         while saga.closed_unix_ms == 0
-            && let Some(wait) = poll_deadline.next_wait(Instant::now(), MAX_WAIT)
+            && let Some(wait) = poll_deadline.next_wait(Instant::now(), MAX_SAGA_WAIT)
         {
             let request = v1::SagaWait {
                 id: id.to_owned(),

@@ -6,13 +6,12 @@ use bytes::Bytes;
 
 use crate::Connection;
 use crate::request::expect_reply;
+use crate::tuning::PAGE_SAGAS;
 use kvorum_protocol::v1::saga_reply::What as ReplyKind;
 use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::{self, SagaFilter, SagaView};
 use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
-
-const PAGE_SAGAS: u32 = 200;
 
 /// The sagas that match a filter, at one timestamp. Created by [`Connection::sagas`].
 pub struct SagaList {

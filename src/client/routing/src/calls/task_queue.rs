@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::Connection;
 use crate::polling::PollDeadline;
 use crate::request::expect_reply;
+use crate::tuning::{SHARD_POLL_TIMEOUT, TASK_POLL_WAIT};
 use kvorum_definitions::saga::limits;
 use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
@@ -18,11 +19,6 @@ use kvorum_protocol::v1::saga_request::What as RequestKind;
 use kvorum_protocol::v1::saga_task_report::What as Report;
 use kvorum_protocol::v1::{self, SagaTask};
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// The maximum time that a poll waits at one shard.
-pub const POLL_WAIT: Duration = Duration::from_secs(10);
-/// The time limit of a poll that doesn't wait for new tasks, but returns only the tasks that a shard has now.
-const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether polling again would fail with the same error.
 pub fn is_permanent(error: &Error) -> bool {
@@ -50,7 +46,7 @@ impl Connection {
         // A poll takes tasks without waiting. Between the polls, wait until some shard may have a task.
         let mut tasks = client.poll_ready_tasks(queue, worker, max).await;
         while is_worth_waiting(&tasks)
-            && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
+            && let Some(wait) = poll_deadline.next_wait(Instant::now(), TASK_POLL_WAIT)
         {
             let waited = client.wait_for_saga_tasks(queue, worker, wait).await;
             if waited.is_err() {
@@ -84,7 +80,7 @@ impl Connection {
         for shard_key in &shard_keys {
             // The timeout is short, so that an unavailable shard doesn't block the others.
             let client =
-                self.with_deadline_at(until.min(Instant::now() + SHARD_TIMEOUT).into_std());
+                self.with_deadline_at(until.min(Instant::now() + SHARD_POLL_TIMEOUT).into_std());
             match client
                 .saga_request_at(shard_key, RequestKind::Poll(poll.clone()))
                 .await

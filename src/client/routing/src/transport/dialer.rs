@@ -18,9 +18,10 @@ use tonic::transport::Channel;
 
 use super::credentials::{AuthenticatedChannel, BearerToken, Credentials, TokenSource};
 use super::link::{Dialer, Link, NodeAddress};
-use super::routes::{CONNECT_TIMEOUT, NodeRoutes, endpoint};
+use super::routes::{NodeRoutes, endpoint};
 use super::session_link::SessionLink;
 use super::wrong_port;
+use crate::tuning::CONNECT_TIMEOUT;
 use kvorum_protocol::v1::{self, cluster_client::ClusterClient};
 use kvorum_tls::{Connector, Dial, TlsFiles};
 use kvorum_types::{Error, NodeId, Result, limits};

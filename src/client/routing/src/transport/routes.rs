@@ -8,7 +8,6 @@
 //! Between these two, a node's internal client tries the nodes whose heartbeats report a working link to node 2.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -16,21 +15,9 @@ use tonic::transport::Endpoint;
 
 use super::credentials::{BearerToken, TokenSource};
 use super::link::NodeAddress;
+use crate::tuning;
 use kvorum_tls::{Connector, Dial, first_success};
 use kvorum_types::{Error, ErrorCause, ErrorKind, NodeId, Result};
-
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this time without received data, a ping checks whether the node's machine has lost power. With
-/// [`PING_TIMEOUT`], detection takes about as long as the election of a new leader.
-const PING_INTERVAL: Duration = Duration::from_millis(1500);
-/// The time after which the connection is closed if a ping gets no reply.
-const PING_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The same limit for a duplex connection, on which the node sends heartbeats instead.
-pub const SILENCE_LIMIT: Duration = PING_INTERVAL.saturating_add(PING_TIMEOUT);
-const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// A node writes each frame of a large reply with its own system call. With HTTP/2's default of 16 KiB, a page needs 64.
-const MAX_FRAME_BYTES: u32 = 256 * 1024;
 
 /// Opens a connection, and makes its first call.
 pub type NodeCall<'c, 'a, T> = &'c (dyn Fn(Dial, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
@@ -63,13 +50,13 @@ pub fn endpoint(addr: &str) -> Result<Endpoint> {
         ));
     }
     Ok(Connector::endpoint(addr)?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(tuning::CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .max_frame_size(MAX_FRAME_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
+        .http2_keep_alive_interval(tuning::PING_INTERVAL)
+        .keep_alive_timeout(tuning::PING_TIMEOUT)
+        .max_frame_size(tuning::MAX_FRAME_BYTES)
+        .initial_stream_window_size(tuning::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(tuning::CONNECTION_WINDOW_BYTES))
 }
 
 impl NodeRoutes {

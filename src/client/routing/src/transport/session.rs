@@ -20,30 +20,23 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::link::{AttemptDeadline, LinkError};
-use crate::leader_watch::FIRST_CHECK;
-use kvorum_duplex::{FrameWriter, REQUEST_HEARTBEAT_INTERVAL, ReplyReader};
+use crate::tuning::{FIRST_LEADER_CHECK, MESSAGE_BYTES, MESSAGE_CALLS, SESSION_STALL_TIMEOUT};
+use kvorum_duplex::tuning::REQUEST_HEARTBEAT_INTERVAL;
+use kvorum_duplex::{FrameWriter, ReplyReader};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{Error, error_chain, limits};
 
-/// The number of requests after which a message is full and is sent.
-const MESSAGE_CALLS: usize = 128;
-/// The size in bytes after which a message is full and is sent.
-const MESSAGE_BYTES: usize = 256 * 1024;
 /// The maximum size of a request. When the request is added to a message, the message can already contain
 /// other requests of up to `MESSAGE_BYTES` in total. 4 KiB are reserved for the encoding of the message.
 const MAX_REQUEST_BYTES: usize = limits::MAX_MESSAGE_BYTES - MESSAGE_BYTES - 4 * 1024;
-/// A session counts as transferring data for this long after it has received some. This also covers large requests: while
-/// a node receives one, it sends empty messages to the client.
-const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 type CallResult = Result<Reply, LinkError>;
 
@@ -285,7 +278,7 @@ impl Session {
         if Instant::now() < limit.soft {
             return Some(limit.soft);
         }
-        let extended = limit.hard.min(self.received_at()? + STALL_TIMEOUT);
+        let extended = limit.hard.min(self.received_at()? + SESSION_STALL_TIMEOUT);
         (extended > Instant::now()).then_some(extended)
     }
 }
@@ -318,7 +311,7 @@ impl PendingCall {
     pub async fn wait(mut self, limit: AttemptDeadline) -> CallResult {
         // Tokio wakes a thread for each timer that is earlier than all others. So a call begins with the same timer as the
         // check for a new leader, which writes have.
-        let mut deadline = Some(limit.soft.min(Instant::now() + FIRST_CHECK));
+        let mut deadline = Some(limit.soft.min(Instant::now() + FIRST_LEADER_CHECK));
         while let Some(until) = deadline {
             if let Ok(result) = timeout_at(until, &mut self.reply).await {
                 self.number = None;

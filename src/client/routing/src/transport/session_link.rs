@@ -15,9 +15,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::credentials::BearerToken;
 use super::link::{AttemptDeadline, Link, LinkError, NodeAddress};
-use super::routes::{CONNECT_TIMEOUT, NodeRoutes, SILENCE_LIMIT};
+use super::routes::NodeRoutes;
 use super::session::Session;
-use kvorum_pacing::Backoff;
+use crate::tuning::{CONNECT_TIMEOUT, DIRECT_BACKOFF, RECONNECT_BACKOFF, SILENCE_LIMIT};
 use kvorum_protocol::convert;
 use kvorum_protocol::relay::RELAYED_HEADER;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -26,10 +26,6 @@ use kvorum_tls::Dial;
 use kvorum_types::{Error, ErrorKind, Result};
 
 const SESSION_PATH: &str = "/kvorum.v1.Kv/Session";
-/// In a rolling restart, a node becomes a leader soon after it has started. Its clients must reconnect by then.
-const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(20, 400);
-/// The pauses between the attempts to replace a relayed session with a direct one.
-const DIRECT_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
 
 /// A connection attempt that all waiting callers share.
 type Connecting = Shared<BoxFuture<'static, Result<Arc<OpenSession>>>>;

@@ -1,6 +1,8 @@
 //! Tests of a session's queue and of its sent calls. The session's task doesn't run unless a test says so, and its node
 //! returns each message unchanged.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::FutureExt;
 use tonic::codegen::http::{HeaderMap, Response};

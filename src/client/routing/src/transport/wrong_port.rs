@@ -1,14 +1,12 @@
 //! Detects that a client without TLS was connected to a node's HTTP port, or to a port that needs TLS.
 
-use std::time::Duration;
-
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use crate::tuning::PORT_PROBE_TIMEOUT;
 use kvorum_platform::net::TcpStream;
 use kvorum_types::{Error, ErrorKind};
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The start of a TLS record with an alert.
 const TLS_ALERT: &[u8] = &[0x15, 0x03];
 
@@ -58,6 +56,6 @@ pub async fn reply_to_http1(addr: &str) -> Vec<u8> {
     };
 
     // If the probe fails or times out, the bytes that have arrived so far are the result.
-    let _ = timeout(PROBE_TIMEOUT, probe).await;
+    let _ = timeout(PORT_PROBE_TIMEOUT, probe).await;
     start
 }

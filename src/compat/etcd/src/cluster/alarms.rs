@@ -7,9 +7,10 @@ use tonic::Status;
 
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
-use crate::node::{ALARM_DELAY, MemberAlarm};
+use crate::node::MemberAlarm;
 use crate::pb::alarm_request::AlarmAction;
 use crate::pb::{self, AlarmType};
+use crate::tuning::ALARM_DELAY;
 use kvorum_gateway::CallRoute;
 use kvorum_health::ProblemKind;
 use kvorum_protocol::v1::GetStatusReply;

@@ -3,14 +3,13 @@
 mod alarms;
 pub mod health;
 
-use std::time::Duration;
-
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::keys::all_keys;
+use crate::tuning::HEALTH_CHECK_TIMEOUT;
 use crate::{pb, range};
 use kvorum_client::ScanOptions;
 use kvorum_types::{ShardId, Timestamp};
@@ -19,7 +18,6 @@ pub use alarms::alarm;
 
 /// The version of etcd whose API is implemented. Clients use it to decide which features they can use.
 pub const VERSION: &str = "3.7.0";
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn member_list(
     call: &EtcdCall,
@@ -55,7 +53,11 @@ pub async fn member_list(
 async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
     // The caller of a health check is anonymous, and may not request a timestamp.
     let client = call.admitted.node.client().await.ok()?;
-    client.with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
+    client
+        .with_deadline(HEALTH_CHECK_TIMEOUT)
+        .timestamp()
+        .await
+        .ok()
 }
 
 /// Returns the status of the node. The Raft statistics are those of the system shard.

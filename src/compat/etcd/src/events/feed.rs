@@ -8,11 +8,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::watch_cache::{StreamId, WatchCache};
+use crate::tuning::FEED_LIVE_TIME;
 use kvorum_types::KeyRange;
-
-/// An idle feed advances twice a second, or every 1.5 s beside very many subscriptions. After this time without progress,
-/// one of its shards counts as unavailable.
-pub const LIVE_TIME: Duration = Duration::from_secs(3);
 
 pub type FeedId = u64;
 /// The stored keys of adjacent shards, and the number of these shards.
@@ -86,6 +83,6 @@ impl ShardFeed {
     pub fn is_live(&self) -> bool {
         self.advanced_at
             .lock()
-            .is_some_and(|at| at.elapsed() < LIVE_TIME)
+            .is_some_and(|at| at.elapsed() < FEED_LIVE_TIME)
     }
 }

@@ -22,7 +22,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -30,34 +29,22 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::feed::{FeedShards, ShardFeed};
 use super::revision::{RevisionBatch, RevisionEvents, timestamp};
-use super::watch_cache::{BATCH_BYTES, WatchCache};
+use super::watch_cache::WatchCache;
 use crate::keys::{KeyPrefix, all_keys};
 use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
+use crate::tuning;
 use kvorum_client::{
     ChangeEvent, ChangeStream, Changes, Client, Oversized, Since, SubscribeOptions,
 };
-use kvorum_gateway::{GatewayNode, LIGHT_WORK_BYTES};
+use kvorum_gateway::GatewayNode;
+use kvorum_gateway::tuning::LIGHT_WORK_BYTES;
 use kvorum_memory::{CallMemory, FairPermit, FairSemaphore, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, KeyRange, Result};
 
-const MAX_CACHE_BYTES: usize = 32 * 1024 * 1024;
 /// The memory that a subscription may need for its pages.
 const SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
-/// A step of catching up ends after this time, so that other streams get a permit.
-const CATCH_UP_STEP: Duration = Duration::from_secs(3);
-/// A step of catching up fails if it makes no progress for this time.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a feed is kept after its last watcher was removed.
-const LINGER: Duration = Duration::from_secs(5);
-/// How often a feed checks whether it is still needed, and whether its shards were split or merged.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many revisions that nobody watches, a feed pauses between its reads, so that each one returns several.
-const UNWATCHED_REVISIONS: usize = 16;
-const UNWATCHED_PAUSE: Duration = Duration::from_millis(2);
-/// The maximum number of feeds with several shards. Further watchers of several shards use the feed of all keys.
-const MAX_WIDE_FEEDS: usize = 32;
 
 pub struct WatchHub {
     node: Arc<dyn GatewayNode>,
@@ -89,16 +76,16 @@ impl CaughtUp {
     }
 
     fn is_full(&self, max_revisions: usize) -> bool {
-        self.size_bytes >= BATCH_BYTES || self.revisions.len() >= max_revisions
+        self.size_bytes >= tuning::WATCH_BATCH_BYTES || self.revisions.len() >= max_revisions
     }
 }
 
 /// Pauses a feed whose recent revisions nobody has watched, unless a stream waits for its progress.
 async fn pause_if_unwatched(feed: &ShardFeed) {
-    let is_unwatched = feed.cache().unwatched_revisions >= UNWATCHED_REVISIONS;
+    let is_unwatched = feed.cache().unwatched_revisions >= tuning::UNWATCHED_REVISIONS;
     let is_awaited = *feed.target.borrow() > feed.cache().position;
     if is_unwatched && !is_awaited {
-        sleep(UNWATCHED_PAUSE).await;
+        sleep(tuning::UNWATCHED_PAUSE).await;
     }
 }
 
@@ -116,7 +103,7 @@ impl WatchHub {
             prefix,
             feeds: Mutex::default(),
             next_feed: AtomicU64::new(0),
-            max_cache_bytes: MAX_CACHE_BYTES.min(share_bytes / 4),
+            max_cache_bytes: tuning::MAX_EVENT_CACHE_BYTES.min(share_bytes / 4),
             catch_ups: FairSemaphore::new((share_bytes / SUBSCRIPTION_BYTES).clamp(2, 16)),
         })
     }
@@ -139,7 +126,7 @@ impl WatchHub {
         // If there are too many feeds with several shards, use the one for all keys.
         if shards.is_wide()
             && !feeds.contains_key(&shards)
-            && feeds.keys().filter(|other| other.is_wide()).count() >= MAX_WIDE_FEEDS
+            && feeds.keys().filter(|other| other.is_wide()).count() >= tuning::MAX_WIDE_FEEDS
         {
             shards = self.shards_of(client, &self.prefix.stored_range(&all_keys()));
         }
@@ -205,14 +192,14 @@ impl WatchHub {
         self.update(&feed, |cache| cache.restart_at(0));
     }
 
-    /// Returns when a feed has had no streams for [`LINGER`], or when its shards were split or merged.
+    /// Returns when a feed has had no streams for `FEED_LINGER`, or when its shards were split or merged.
     async fn wait_until_obsolete(&self, client: &Client, feed: &ShardFeed) {
         let mut used_at = Instant::now();
-        while used_at.elapsed() < LINGER {
+        while used_at.elapsed() < tuning::FEED_LINGER {
             if self.shards_of(client, &feed.shards.keys) != feed.shards {
                 return;
             }
-            sleep(CHECK_INTERVAL).await;
+            sleep(tuning::FEED_CHECK_INTERVAL).await;
             if feed.cache().has_streams() {
                 used_at = Instant::now();
             }
@@ -366,7 +353,7 @@ impl WatchHub {
             through: after,
         };
         let began = Instant::now();
-        let mut until = began + CATCH_UP_STEP;
+        let mut until = began + tuning::CATCH_UP_STEP;
         loop {
             let has_reached_feed = step.through != after && step.through >= feed_position;
             if step.is_full(max_revisions) || has_reached_feed {
@@ -378,10 +365,10 @@ impl WatchHub {
                 // slow or unavailable. While the feed is live, the shard is only slow, so extend the step, up to
                 // `CATCH_UP_TIMEOUT`. If the feed is not live either, give up, so that other streams get the permit.
                 let has_progress = step.through > after;
-                if has_progress || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
+                if has_progress || !feed.is_live() || began.elapsed() >= tuning::CATCH_UP_TIMEOUT {
                     break;
                 }
-                until += CATCH_UP_STEP;
+                until += tuning::CATCH_UP_STEP;
                 continue;
             };
 
@@ -412,6 +399,7 @@ mod tests {
 
     use super::*;
     use crate::pb::{Event, KeyValue};
+    use crate::tuning::UNWATCHED_REVISIONS;
 
     #[tokio::test]
     async fn a_feed_pauses_only_while_nobody_needs_its_revisions() {

@@ -30,17 +30,8 @@ use tokio::sync::Notify;
 
 use super::revision::{RevisionBatch, RevisionEvents, event_key};
 use crate::range_set::RangeSet;
+use crate::tuning::{MAX_IGNORED_REVISIONS, MAX_LISTS, WATCH_BATCH_BYTES};
 use kvorum_platform::RangeIndex;
-
-/// The size of the revisions that a stream receives at a time.
-pub const BATCH_BYTES: usize = 1024 * 1024;
-/// The maximum number of ranges for a stream.
-pub const MAX_STREAM_RANGES: usize = 128;
-/// If more revisions than this match a stream before it calls `take`, it is removed from the index until it is up to date
-/// again. It has already been woken and knows where to continue, so finding it for each further revision is wasted work.
-const MAX_IGNORED_REVISIONS: usize = 64;
-/// The maximum number of announced lists that wait for a stream.
-const MAX_LISTS: usize = 16;
 
 pub type StreamId = u64;
 
@@ -220,7 +211,7 @@ impl WatchCache {
             .revisions
             .partition_point(|events| events.revision < next);
         for revision in self.revisions.range(first..) {
-            if size_bytes >= BATCH_BYTES
+            if size_bytes >= WATCH_BATCH_BYTES
                 || batch.len() >= max_revisions
                 || revision.revision > through
             {

@@ -5,7 +5,6 @@
 //! ```
 
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
@@ -19,13 +18,10 @@ use tonic::body::Body;
 use crate::errors::{self, OrStatus};
 use crate::pb::DESCRIPTORS;
 use crate::semantics::check_budget;
+use crate::tuning::{JSON_REQUEST_TIMEOUT, MAX_IDLE_JSON_BYTES};
 use kvorum_gateway::{JsonScan, frame, run_work};
 use kvorum_memory::{CallMemory, Purpose, Reservation};
 
-/// The time within which a request must arrive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// A stream can keep an incomplete message of this size without a time limit.
-const MAX_IDLE_BYTES: usize = 1024;
 /// The maximum memory for the objects, lists and elements of a request.
 const MAX_JSON_STRUCTURE_BYTES: usize = 32 * 1024 * 1024;
 
@@ -84,8 +80,8 @@ pub fn requests(
             memory.shrink_to(2 * buffer.data.len());
 
             // A stream may be idle, but a part of a large message must not occupy memory forever.
-            if buffer.data.len() > MAX_IDLE_BYTES && deadline.is_none() {
-                deadline = Some(Instant::now() + REQUEST_TIMEOUT);
+            if buffer.data.len() > MAX_IDLE_JSON_BYTES && deadline.is_none() {
+                deadline = Some(Instant::now() + JSON_REQUEST_TIMEOUT);
             }
         }
 
@@ -179,7 +175,7 @@ impl RequestBuffer {
         }
 
         let json = self.data.split_to(size_bytes).freeze();
-        if self.data.len() <= MAX_IDLE_BYTES {
+        if self.data.len() <= MAX_IDLE_JSON_BYTES {
             // An idle stream must not keep the memory of its largest message.
             self.data = self.data[..].into();
         }

@@ -16,11 +16,12 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-use super::reader::{CHUNK_BYTES, RangeReader, RangeTimes, count};
-use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_TIMEOUT, first_piece};
+use super::reader::{RangeReader, RangeTimes, count};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, first_piece};
 use crate::errors::OrStatus;
 use crate::pb::{RangeRequest, RangeResponse};
 use crate::semantics::{check_budget, check_response};
+use crate::tuning::{MEMORY_TIMEOUT, RANGE_CHUNK_BYTES};
 use kvorum_gateway::{GrpcReplies, MessageStream};
 use kvorum_memory::Purpose;
 
@@ -79,7 +80,7 @@ fn choose_delivery(
     size_bytes: usize,
     allows_pieces: bool,
 ) -> Result<Delivery, Status> {
-    let must_buffer = !allows_pieces || size_bytes < CHUNK_BYTES;
+    let must_buffer = !allows_pieces || size_bytes < RANGE_CHUNK_BYTES;
     if must_buffer {
         check_response(size_bytes, call.api.max_response_bytes)?;
         call.reserve_response(size_bytes)?;
@@ -190,12 +191,12 @@ fn pieces(
     };
     Box::pin(async_stream::try_stream! {
         // This covers the keys of an incomplete piece. The gateway counts the complete ones.
-        let _memory = call.memory.reserve_within(Purpose::Results, CHUNK_BYTES, MEMORY_TIMEOUT).await.or_status()?;
+        let _memory = call.memory.reserve_within(Purpose::Results, RANGE_CHUNK_BYTES, MEMORY_TIMEOUT).await.or_status()?;
         let mut reader = RangeReader::open(&call, &request, Some(times)).await?;
         let mut left_bytes = keys_bytes;
         yield first;
         while left_bytes > 0 {
-            while reader.collector.size_bytes() < CHUNK_BYTES && reader.read_step().await? {}
+            while reader.collector.size_bytes() < RANGE_CHUNK_BYTES && reader.read_step().await? {}
             let piece = Bytes::from(take_keys(&mut reader).encode_to_vec());
             if piece.is_empty() || piece.len() > left_bytes {
                 Err(differs())?;

@@ -13,10 +13,11 @@ use crate::guard;
 use crate::keys::{is_get, memory_bytes};
 use crate::pb::{self, KeyValue, RangeRequest, RangeResponse};
 use crate::semantics::{RangeCollector, check_range, check_response};
+use crate::tuning::RANGE_CHUNK_BYTES;
 use kvorum_gateway::{GrpcReplies, MessageStream};
 use kvorum_memory::Purpose;
 use kvorum_types::KeyRange;
-use reader::{CHUNK_BYTES, RangeReader};
+use reader::RangeReader;
 pub use reader::{RangeTimes, count, resolve, scan};
 pub use serializable::read_serializable;
 
@@ -140,7 +141,7 @@ pub fn range_stream(
             check_response(size_bytes, call.api.max_response_bytes)?;
             // These keys must count at once, because their page may have been freed. The next page waits for memory.
             memory.force_size(size_bytes);
-            if size_bytes >= CHUNK_BYTES && reader.collector.is_in_key_order() {
+            if size_bytes >= RANGE_CHUNK_BYTES && reader.collector.is_in_key_order() {
                 yield part(reader.collector.take_ready());
                 memory.shrink_to(0);
             }
@@ -151,7 +152,7 @@ pub fn range_stream(
         let mut kvs = Vec::new();
         let mut size_bytes = 0;
         for kv in std::mem::take(&mut last.kvs) {
-            if size_bytes >= CHUNK_BYTES {
+            if size_bytes >= RANGE_CHUNK_BYTES {
                 size_bytes = 0;
                 yield part(std::mem::take(&mut kvs));
             }

@@ -12,13 +12,9 @@ use crate::events::revision::timestamp;
 use crate::keys::{detached, is_single, selected};
 use crate::pb::{RangeRequest, RangeResponse};
 use crate::semantics::RangeCollector;
+use crate::tuning::RESERVATION_STEP_BYTES;
 use kvorum_client::{Scan, ScanOptions};
 use kvorum_types::{KeyRange, Timestamp, key_after};
-
-/// The size of the messages of `RangeStream`, and of the pieces of a large response.
-pub const CHUNK_BYTES: usize = 512 * 1024;
-/// The memory for a response is reserved in steps of this size.
-const STEP_BYTES: usize = 16 * 1024;
 
 /// The timestamp at which a range is read, and the revision for the header of the response.
 pub type RangeTimes = (Timestamp, Timestamp);
@@ -94,14 +90,14 @@ impl<'a> RangeReader<'a> {
         Ok(reader)
     }
 
-    /// Reads until the collector has grown by `STEP_BYTES`, or until the scan ends. Call this until it returns false,
+    /// Reads until the collector has grown by `RESERVATION_STEP_BYTES`, or until the scan ends. Call this until it returns false,
     /// which means that the scan had already ended, and nothing was read.
     pub async fn read_step(&mut self) -> Result<bool, Status> {
         let Some(rows) = &mut self.rows else {
             return Ok(false);
         };
 
-        let until_bytes = self.collector.size_bytes() + STEP_BYTES;
+        let until_bytes = self.collector.size_bytes() + RESERVATION_STEP_BYTES;
         while let Some(row) = rows.next().await.transpose().or_status()? {
             self.collector.add(
                 &self.call.prefix().key_value(&row.key, row.record),

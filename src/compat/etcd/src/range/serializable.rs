@@ -3,8 +3,6 @@
 //! Such a read is first tried as a linearizable one, because etcd's clients are used to reading their own writes from
 //! the same member. If it takes too long, and this node's replicas receive no updates, it reads what they have.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -12,12 +10,8 @@ use super::reader::RangeTimes;
 use crate::call::EtcdCall;
 use crate::errors;
 use crate::events::revision::timestamp;
+use crate::tuning::{CUT_OFF_TIME, SERIALIZABLE_READ_TIMEOUT};
 use kvorum_types::{KeyRange, Timestamp};
-
-/// How long a read waits for the cluster before it checks the node's replicas, and between two checks.
-const TIMEOUT: Duration = Duration::from_millis(500);
-/// For this time after a stale read, further reads don't wait.
-const CUT_OFF_TIME: Duration = Duration::from_secs(5);
 
 /// Calls `read` without timestamps, for a linearizable read of the stored keys. If the node is cut off, calls it again
 /// with timestamps that its own replicas have. `revision` is that of the request, and 0 or less asks for the newest one.
@@ -56,7 +50,7 @@ async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Ti
             *call.api.cut_off_at.lock() = Some(Instant::now());
             return at;
         }
-        sleep(TIMEOUT).await;
+        sleep(SERIALIZABLE_READ_TIMEOUT).await;
         is_due = true;
     }
 }

@@ -18,7 +18,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -32,6 +31,7 @@ use crate::keys::{KeyPrefix, is_single};
 use crate::pb::{KeyValue, PutRequest, RequestOp, TxnRequest, TxnResponse, request_op};
 use crate::range::{RangeTimes, read_serializable};
 use crate::semantics::{self, ChosenBranch, RangeScan};
+use crate::tuning::TXN_RETRY_TIME;
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -39,9 +39,6 @@ use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::v1::write::Write;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{Error, ErrorKind, KeyRange, RequestId, Timestamp, limits};
-
-/// No attempt begins after this time.
-const RETRY_TIME: Duration = Duration::from_millis(limits::DEFAULT_DEADLINE_MS);
 
 /// An attempt that has read its keys.
 struct EvaluatedEtcdTxn {
@@ -102,7 +99,7 @@ pub async fn run(
         held: None,
         backoff: Backoff::URGENT,
     };
-    let until = Instant::now() + RETRY_TIME;
+    let until = Instant::now() + TXN_RETRY_TIME;
     loop {
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
         let reuses_timestamp = locks.is_first_attempt() && only_overwrites(request);

@@ -31,15 +31,12 @@ use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::{self, Compare, RequestOp, TxnRequest, TxnResponse};
 use crate::semantics::{self, ChosenBranch, KeyValues, OmittedKeys, ReadWriteSet, TxnCost};
+use crate::tuning::MAX_BATCH_READS;
 use attempts::is_plain;
 use kvorum_client::{Batch, CasResult, Expect, PutResult};
 use kvorum_protocol::validate;
 use kvorum_types::{KeyRange, Timestamp, limits};
 use snapshot::work_bytes;
-
-/// The maximum number of keys that a branch of a batch reads. They are read after the commit, so they must always fit
-/// into a response.
-const MAX_BATCH_READS: usize = 4;
 
 impl From<Request> for RequestOp {
     fn from(request: Request) -> Self {

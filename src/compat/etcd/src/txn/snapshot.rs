@@ -38,17 +38,13 @@ use crate::semantics::{
     ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeCollector, RangeScan, TxnCost,
     TxnEffects, check_budget,
 };
+use crate::tuning::{MAX_LISTED_DELETIONS, MAX_UNNEEDED_BYTES};
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{KeyRange, Timestamp};
 
 /// The memory for the entries of a key in the map, in its copy during the execution, and in the list of writes.
 const ENTRY_BYTES: usize = 3 * size_of::<KeyValue>();
-/// A get always returns the value, even if the transaction doesn't need it, whereas a scan can omit values. Once the gets
-/// have returned this many unneeded bytes, further single keys whose values aren't needed are scanned instead.
-const MAX_UNNEEDED_BYTES: usize = 4 * 1024 * 1024;
-/// A transaction deletes up to this many keys of ranges one by one, which in one shard takes a single command.
-const MAX_LISTED_DELETIONS: u64 = 128;
 /// What a range adds to the number of examined keys if it needs a separate request to count its keys.
 const COUNT_COST_KEYS: usize = 2_000;
 

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use crate::call::{EtcdCall, MEMORY_TIMEOUT};
+use crate::call::EtcdCall;
 use crate::events::feed::ShardFeed;
 use crate::events::hub::CaughtUp;
 use crate::range_set::RangeSet;
+use crate::tuning::MEMORY_TIMEOUT;
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_types::{ErrorKind, Result};

@@ -40,14 +40,11 @@ use tokio::sync::Notify;
 use super::watcher::EtcdWatcher;
 use crate::events::feed::ShardFeed;
 use crate::events::revision::{RevisionBatch, event_key};
-use crate::events::watch_cache::{MAX_STREAM_RANGES, StreamId, WatchCacheRead};
+use crate::events::watch_cache::{StreamId, WatchCacheRead};
 use crate::range_set::RangeSet;
+use crate::tuning::{MAX_BATCH_REVISIONS, MAX_DUE_REVISIONS, MAX_STREAM_RANGES};
 use kvorum_platform::RangeIndex;
 use kvorum_types::limits::MAX_SUBSCRIBED_RANGES;
-
-/// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.
-const MAX_DUE_REVISIONS: usize = 64 * 1024;
-const MAX_BATCH_REVISIONS: usize = 1024;
 
 pub struct WatcherGroup {
     pub feed: Arc<ShardFeed>,

@@ -20,10 +20,11 @@ use tonic::Status;
 
 use super::outage;
 use super::watcher::{EtcdWatcher, UnsentEvents};
-use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_TIMEOUT, first_piece};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, first_piece};
 use crate::errors::{self, OrStatus};
 use crate::events::revision::{RevisionEvents, event_bytes, timestamp};
 use crate::pb::{Event, WatchResponse};
+use crate::tuning::MEMORY_TIMEOUT;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::{FairPermit, Purpose};
 use kvorum_types::KeyRange;

@@ -4,15 +4,10 @@
 //! would receive this event again after resuming. A busy feed is always ahead of an idle one. So a stream with several
 //! feeds briefly holds back the events after the requested revision, until all feeds have reached it.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use super::watchers::StreamWatchers;
-use crate::events::feed::LIVE_TIME;
-
-/// The maximum time for which a request holds back events.
-const HOLD_TIME: Duration = Duration::from_millis(500);
+use crate::tuning::{FEED_LIVE_TIME, PROGRESS_HOLD_TIME};
 
 /// The unanswered progress requests of a stream.
 #[derive(Clone, Copy)]
@@ -30,7 +25,7 @@ impl RequestedProgress {
         Self {
             oldest: revision,
             newest: revision,
-            hold_until: Instant::now() + HOLD_TIME,
+            hold_until: Instant::now() + PROGRESS_HOLD_TIME,
         }
     }
 
@@ -38,7 +33,7 @@ impl RequestedProgress {
     pub fn holds_events(&self, watchers: &StreamWatchers) -> bool {
         watchers.groups.len() > 1
             && Instant::now() < self.hold_until
-            && watchers.feeds().all(|feed| feed.silence() < LIVE_TIME)
+            && watchers.feeds().all(|feed| feed.silence() < FEED_LIVE_TIME)
     }
 
     /// Starts another attempt if the previous one has not brought all feeds to the same revision in time.

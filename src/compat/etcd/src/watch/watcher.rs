@@ -11,13 +11,14 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_TIMEOUT};
+use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::events::revision::{RevisionEvents, event_bytes, event_key, lacks_previous, timestamp};
 use crate::keys::detached;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
+use crate::tuning::{MEMORY_TIMEOUT, PREVIOUS_VALUES_PER_READ};
 use kvorum_client::{Client, Record, ScanOptions};
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::MAX_VALUE_BYTES;
@@ -25,8 +26,6 @@ use kvorum_types::{ErrorKind, KeyRange, Timestamp};
 
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.
 pub const FRAGMENT_BYTES: usize = 1536 * 1024;
-/// The number of previous values that are requested at once. If they are large, the reply has fewer.
-const KEYS_PER_READ: usize = 256;
 
 #[derive(Clone)]
 pub struct EtcdWatcher {
@@ -134,7 +133,7 @@ impl UnsentEvents {
             .range_mut(first..)
             .take_while(|event| revision_of(event) == revision)
             .filter(|event| lacks_previous(event))
-            .take(KEYS_PER_READ)
+            .take(PREVIOUS_VALUES_PER_READ)
             .collect();
         let mut keys: Vec<Bytes> = Vec::with_capacity(events.len());
         for event in &events {

@@ -30,6 +30,7 @@ mod settings;
 mod namespace;
 
 mod command;
+mod tuning;
 
 use std::time::Duration;
 

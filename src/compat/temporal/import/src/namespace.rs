@@ -20,7 +20,6 @@
 //! After an interruption, the next command begins at step 1. If the stored phase is "releasing", only step 4 is left.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -33,6 +32,7 @@ use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
 use crate::settings::{merged_settings, update_to};
 use crate::source::TemporalSource;
 use crate::target::TargetNamespace;
+use crate::tuning::{CONCURRENT_WORKFLOWS, LIST_DELAY, MAX_COMPARISONS};
 use kvorum_temporal_server::{NamespaceChange, ScheduleCall, WorkflowCall};
 use kvorum_temporal_workflow::Proto;
 use kvorum_temporal_workflow::api::namespace::UpdateNamespaceInfo;
@@ -45,11 +45,6 @@ const PHASE_PREFIX: &str = "kvorum.import.";
 
 /// The limit for all namespaces of a command. Each run needs about 1 KiB of memory.
 const MAX_RUNS: usize = 2_000_000;
-const CONCURRENT_WORKFLOWS: usize = 16;
-/// How often the copy is compared with a source that is still in use.
-const MAX_COMPARISONS: usize = 4;
-/// The time that Temporal's lists get to show recent changes.
-const LIST_DELAY: Duration = Duration::from_secs(2);
 
 /// How far an import has come. The namespace stores this, so that a later command can continue the import.
 #[derive(Clone, Copy, PartialEq, Eq)]

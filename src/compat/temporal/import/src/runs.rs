@@ -27,8 +27,6 @@
 //! with a delay, during which a child still looks unaffected. So the copy waits until Temporal has applied the policy,
 //! and notes the orphans in `known`, so that they are visited again.
 
-use std::time::Duration;
-
 use prost::Message;
 use tokio::time::Instant;
 
@@ -37,6 +35,7 @@ use crate::known::{CopiedRun, KnownWorkflow};
 use crate::report::{CopyError, CopyResult};
 use crate::source::{SourcePages, SourceRun, TemporalSource};
 use crate::target::TargetNamespace;
+use crate::tuning::{CLOSE_MARGIN_MS, MIN_SETTLING_TIME, PART_BYTES, PART_EVENTS};
 use kvorum_pacing::Backoff;
 use kvorum_temporal_server::WorkflowCall;
 use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::AllEvent;
@@ -48,14 +47,6 @@ use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::time::unix_ms;
 use kvorum_temporal_workflow::{ObjectName, Proto, checks};
 use kvorum_types::Result;
-
-/// A part of a history is sent when it reaches one of these limits.
-const PART_BYTES: usize = 512 * 1024;
-const PART_EVENTS: usize = 1_000;
-/// Covers the difference between the clocks, and the time that Temporal needs to apply a close policy.
-const CLOSE_MARGIN_MS: u64 = 60_000;
-/// Each workflow gets this time to finish a step, even if others have used up the retry timeout.
-const MIN_SETTLING_TIME: Duration = Duration::from_secs(2);
 
 pub struct RunCopier {
     pub source: TemporalSource,

@@ -23,7 +23,8 @@ use tokio::time::Instant;
 use crate::known::KnownWorkflow;
 use crate::report::{CopyError, CopyResult};
 use crate::runs::RunCopier;
-use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
+use crate::source::{SourcePages, TemporalSource};
+use crate::tuning::{PAGE_ENTRIES, START_MARGIN_MS};
 use kvorum_temporal_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
 use kvorum_temporal_server::ScheduleCall;
 use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::CloseEvent;
@@ -35,10 +36,6 @@ use kvorum_temporal_workflow::api::{is_open, service as rpc};
 use kvorum_temporal_workflow::attributes::{SCHEDULED_BY_ID, format_second};
 use kvorum_temporal_workflow::time::{optional_unix_ms, unix_ms};
 use kvorum_temporal_workflow::{ApiResult, ignore_not_found};
-
-/// The search for recently started workflows begins this long before the import. This covers the difference between
-/// Temporal's clock and this machine's, and the delay with which workflows appear in Temporal's lists.
-const START_MARGIN_MS: u64 = 600_000;
 
 /// In place of a run id, stands for the latest run of a workflow.
 const LATEST_RUN: &str = "";

@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use crate::report::ImportedNamespace;
-use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
+use crate::source::{SourcePages, TemporalSource};
+use crate::tuning::PAGE_ENTRIES;
 use kvorum_temporal_workflow::api::enums::{BatchOperationState, TaskQueueType};
 use kvorum_temporal_workflow::api::{normal_queue, operator, service as rpc};
 use kvorum_temporal_workflow::time::unix_ms;

@@ -10,6 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::report::CopyResult;
+use crate::tuning::{CALL_TIMEOUT, CONNECT_TIMEOUT, MAX_RESPONSE_BYTES, PAGE_ENTRIES};
 use kvorum_pacing::Backoff;
 use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
 use kvorum_temporal_workflow::api::history::HistoryEvent;
@@ -19,11 +20,6 @@ use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ignore_not_found};
 use kvorum_tls::{Connector, TlsFiles};
 use kvorum_types::{Error, Result};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Temporal doesn't limit the size of a page, so it can contain a whole history.
-const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
-pub const PAGE_ENTRIES: i32 = 100;
 /// The namespace of Temporal's own workflows.
 const SYSTEM_NAMESPACE: &str = "temporal-system";
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::engine::{EngineLimits, WorkflowEngine, queue_labels};
@@ -13,6 +13,7 @@ use crate::namespaces::NamespaceCache;
 use crate::queues::WorkflowMetrics;
 use crate::router::EngineRouter;
 use crate::service::add_to_commit;
+use crate::tuning::BACKLOG_MEASURE_INTERVAL;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_process_driver::EngineHost;
@@ -23,8 +24,6 @@ use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result};
 
-const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
-
 pub struct WorkflowFeature {
     namespaces: Arc<NamespaceCache>,
     host: EngineHost<WorkflowEngine>,
@@ -34,7 +33,7 @@ pub struct WorkflowFeature {
 impl WorkflowFeature {
     async fn measure_backlogs(&self) {
         loop {
-            tokio::time::sleep(BACKLOG_INTERVAL).await;
+            tokio::time::sleep(BACKLOG_MEASURE_INTERVAL).await;
             let backlogs = self
                 .host
                 .drivers()

@@ -28,6 +28,7 @@ mod json;
 mod methods;
 
 mod http;
+mod tuning;
 
 pub use calls::{ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
 pub use engine::WorkflowEngine;

@@ -6,22 +6,19 @@
 //! All calls of a count read at the same timestamp. Otherwise, it could miss a workflow that continues as new, because the
 //! new run has an earlier position.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
+use crate::tuning::MAX_SEARCH_TIME;
 use kvorum_temporal_visibility::{ListPage, RunCounts};
 use kvorum_temporal_workflow::limits::MAX_ID_BYTES;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind, require};
 use kvorum_types::{Error, Timestamp};
 
-/// If few entries match, a page is returned after this time, even if it is not full.
-const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);
 const MAX_PAGE_ENTRIES: usize = 1_000;
 
 /// Returns the number of entries per page. Sizes that are not positive select the maximum.

@@ -1,7 +1,6 @@
 //! The table of all supported calls. Their handlers take and return encoded messages.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -14,14 +13,13 @@ use crate::service::{
     Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing,
     namespaces, queues, schedules, worker_list, workers, workflows,
 };
+use crate::tuning::MAX_PERMISSION_AGE;
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_temporal_workflow::{ApiError, ApiResult};
 use kvorum_types::{Error, ErrorKind};
 
 /// The largest message that gRPC libraries accept.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
-/// After a read or a poll that takes longer, the caller's permission is checked again.
-const MAX_PERMISSION_AGE: Duration = Duration::from_millis(100);
 
 pub struct TemporalMethod {
     pub path: &'static str,

@@ -2,22 +2,18 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::tuning::MAX_NAMESPACE_AGE;
 use kvorum_temporal_workflow::namespace::Namespace;
-
-/// A node reads the settings of a namespace again after this time. It uses the old ones until such a read has succeeded. New
-/// namespaces and search attributes work at once.
-pub const MAX_AGE: Duration = Duration::from_secs(2);
 
 struct CachedNamespace {
     namespace: Arc<Namespace>,
     /// When the read that returned these settings began. It decides which of two concurrent reads is the newer one.
     requested_at: Instant,
-    /// The time from which [`MAX_AGE`] counts: when the settings were inserted, or when a caller was last told to read
+    /// The time from which `MAX_NAMESPACE_AGE` counts: when the settings were inserted, or when a caller was last told to read
     /// them again.
     age_since: Instant,
 }
@@ -29,11 +25,11 @@ impl NamespaceCache {
     /// Returns the cached settings, and `true` if the caller must read them again and [`insert`](Self::insert) them.
     ///
     /// Returning `true` resets the age of the entry. So only one caller reads, and the others keep using the cached
-    /// settings. If that read fails, another caller is told to read after a further [`MAX_AGE`].
+    /// settings. If that read fails, another caller is told to read after a further `MAX_NAMESPACE_AGE`.
     pub fn get(&self, name: &str) -> Option<(Arc<Namespace>, bool)> {
         let mut all = self.0.lock();
         let cached = all.get_mut(name)?;
-        let is_old = cached.age_since.elapsed() > MAX_AGE;
+        let is_old = cached.age_since.elapsed() > MAX_NAMESPACE_AGE;
         if is_old {
             cached.age_since = Instant::now();
         }

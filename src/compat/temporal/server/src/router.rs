@@ -21,7 +21,8 @@ use tokio::time::{Duration, Instant, timeout};
 use crate::calls::{
     BatchOperationCall, EndpointCall, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
 };
-use crate::namespaces::{MAX_AGE, NamespaceCache};
+use crate::namespaces::NamespaceCache;
+use crate::tuning::{CALL_TIMEOUT, MAX_NAMESPACE_AGE};
 use kvorum_client::Client;
 use kvorum_temporal_workflow::api::{
     common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc,
@@ -34,9 +35,6 @@ use kvorum_types::{Timestamp, codec};
 
 /// The name of the feature whose engines answer the calls.
 pub const FEATURE: &str = "workflow";
-
-/// The time limit of a call, in addition to the time for which it waits on purpose.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A range of partitions. The end of the last shard is 256.
 pub type Partitions = Range<u16>;
@@ -113,7 +111,7 @@ impl EngineRouter {
         if !needs_refresh {
             return Ok(cached);
         }
-        match timeout(MAX_AGE / 4, self.current_namespace(name)).await {
+        match timeout(MAX_NAMESPACE_AGE / 4, self.current_namespace(name)).await {
             Ok(Ok(current)) => Ok(current),
             Ok(Err(error)) if !error.is_temporary() => Err(error),
             _ => Ok(cached),

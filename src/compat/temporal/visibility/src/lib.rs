@@ -18,6 +18,7 @@ mod filter;
 mod query;
 
 pub mod index;
+mod tuning;
 mod workers;
 
 #[cfg(test)]

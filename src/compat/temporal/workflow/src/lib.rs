@@ -12,6 +12,7 @@ pub mod time;
 #[macro_use]
 mod error;
 pub mod keys;
+mod tuning;
 
 pub mod limits;
 pub mod nexus;

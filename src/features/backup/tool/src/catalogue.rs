@@ -6,10 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::{StreamExt, TryStreamExt};
 
 use crate::location::{BackupLocation, ManifestFile, is_archived};
+use crate::tuning::MANIFESTS_AT_A_TIME;
 use kvorum_backup_format::manifest::{BackupKind, Manifest, parse_id};
 use kvorum_types::{Error, Result, Timestamp};
-
-const MANIFESTS_AT_A_TIME: usize = 16;
 
 /// What the manifest of a backup shows. Only [`verify`](crate::verify) also checks the data files.
 #[derive(Clone, PartialEq, Eq, Debug)]

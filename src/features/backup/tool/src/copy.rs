@@ -20,8 +20,6 @@
 //! An interruption loses each worker's current file, and the files that the stored progress doesn't list yet. Both are
 //! limited to a share of the backup. It also loses the files of a large deletion whose changes are not all copied yet.
 
-use std::time::Duration;
-
 use bytes::BytesMut;
 use futures::future::join_all;
 use tokio::sync::Mutex;
@@ -31,6 +29,7 @@ use crate::DEFAULT_PARALLELISM;
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
+use crate::tuning;
 use kvorum_backup_format::manifest::{
     DataFile, DataFileBuilder, Manifest, ResumePoint, Section, SnapshotPart, system_ranges,
 };
@@ -39,16 +38,6 @@ use kvorum_protocol::v1::BackupRow;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp, limits};
-
-/// The backup fails if no change and no progress arrives for this time.
-const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
-const LOCKED_PAUSE: Duration = Duration::from_millis(20);
-/// In a small backup, files are so small that each worker writes at least this many.
-const MIN_FILES_PER_WORKER: usize = 16;
-const MIN_FILE_BYTES: usize = 256 * 1024;
-/// The progress is stored when it lacks more than one in this many files. It lists all files, so storing it after each
-/// one would take quadratic time.
-const FILES_PER_UNSAVED_FILE: usize = 64;
 
 pub(crate) struct RowCopier<'a> {
     pub source: BackupSource<'a>,
@@ -339,8 +328,8 @@ impl RowCopier<'_> {
             // A page ends before the locks of a running transaction.
             if through > after {
                 advanced_at = Instant::now();
-            } else if advanced_at.elapsed() < CHANGES_TIMEOUT {
-                tokio::time::sleep(LOCKED_PAUSE).await;
+            } else if advanced_at.elapsed() < tuning::CHANGES_TIMEOUT {
+                tokio::time::sleep(tuning::LOCKED_PAUSE).await;
             } else {
                 return Err(Error::unavailable(
                     "a transaction keeps system records locked: retry later",
@@ -383,10 +372,12 @@ impl RowCopier<'_> {
     /// little, and so that there are enough files to keep all workers of a restore busy.
     fn file_bytes(&self, state: &mut CopyState<'_>) -> usize {
         // A restore may have more workers than the backup.
-        let files = MIN_FILES_PER_WORKER * self.parallelism.max(DEFAULT_PARALLELISM);
+        let files = tuning::MIN_FILES_PER_WORKER * self.parallelism.max(DEFAULT_PARALLELISM);
         let share_bytes =
             usize::try_from(state.estimated_total_bytes()).unwrap_or(usize::MAX) / files;
-        share_bytes.max(MIN_FILE_BYTES).min(self.max_file_bytes)
+        share_bytes
+            .max(tuning::MIN_FILE_BYTES)
+            .min(self.max_file_bytes)
     }
 
     /// Adds a file that has been written. The resume point must already be past its rows.
@@ -394,7 +385,7 @@ impl RowCopier<'_> {
         state.push_file(file);
         let files = state.manifest.files.len();
         let unsaved_files = files - state.saved_files;
-        if unsaved_files > files / FILES_PER_UNSAVED_FILE {
+        if unsaved_files > files / tuning::FILES_PER_UNSAVED_FILE {
             self.location.write_progress(state.manifest).await?;
             state.saved_files = files;
         }
@@ -408,7 +399,7 @@ impl RowCopier<'_> {
 }
 
 async fn within_timeout<T>(changes: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(CHANGES_TIMEOUT, changes).await.map_err(|_| {
+    tokio::time::timeout(tuning::CHANGES_TIMEOUT, changes).await.map_err(|_| {
         Error::unavailable(
             "the cluster sends no changes, probably because a shard is unavailable: retry later",
         )

@@ -38,6 +38,7 @@ mod restore_record;
 mod abandon;
 mod import;
 mod restore;
+mod tuning;
 
 pub use abandon::{abandon_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list};

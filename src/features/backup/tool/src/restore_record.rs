@@ -28,6 +28,9 @@ use serde::{Deserialize, Serialize};
 use crate::target::{
     index_markers, key_range, next_rows, plain_row, read_value, taken_over, target_ranges, write_if,
 };
+use crate::tuning::{
+    EPOCH_RETRIES, RECORD_BATCH_BYTES, RECORD_BATCH_ROWS, RECORD_BATCHES_AT_A_TIME,
+};
 use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
@@ -43,10 +46,6 @@ pub(crate) const IMPORT: &str = "etcd-import";
 /// In the stored record of a restore under another prefix, the backup's id is followed by this text and by the escaped
 /// source prefix. Programs of earlier releases find no such backup, so they can abandon the restore, but not continue it.
 const SOURCE_SEPARATOR: &str = " with the prefix ";
-const BATCH_ROWS: usize = 1000;
-const BATCH_BYTES: usize = 1024 * 1024;
-const BATCHES_AT_A_TIME: usize = 4;
-const EPOCH_RETRIES: usize = 5;
 /// A read at this timestamp returns the latest value.
 const LATEST: Timestamp = Timestamp::ZERO;
 
@@ -355,7 +354,7 @@ impl<'a> RestoreWriter<'a> {
             .into_iter()
             .map(|batch| write_if(self.client, batch, &self.record));
         futures::stream::iter(writes)
-            .buffer_unordered(BATCHES_AT_A_TIME)
+            .buffer_unordered(RECORD_BATCHES_AT_A_TIME)
             .try_collect()
             .await
     }
@@ -438,7 +437,7 @@ fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
 fn batch_length(rows: &[BackupRow]) -> usize {
     let mut length = 0;
     let mut size_bytes = 0;
-    while length < rows.len() && length < BATCH_ROWS && size_bytes < BATCH_BYTES {
+    while length < rows.len() && length < RECORD_BATCH_ROWS && size_bytes < RECORD_BATCH_BYTES {
         size_bytes += rows[length].encoded_len();
         length += 1;
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::tuning::CONFLICT_RETRIES;
 use kvorum_client::Client;
 use kvorum_definitions::index::keys::index_records;
 use kvorum_definitions::index::{CatalogueEntry, IndexDefinition, offline_marker_key};
@@ -12,8 +13,6 @@ use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, KeyPrefix, KeyRange, Result, Timestamp};
 
-/// How many times a transaction is retried after a conflict.
-const CONFLICT_RETRIES: usize = 5;
 /// How far a restore or an import may move the time of a cluster that is in use.
 pub(crate) const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 

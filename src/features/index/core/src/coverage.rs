@@ -18,10 +18,8 @@ use super::{
     Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, MissingFieldPolicy,
     Predicate, SortOrder,
 };
+use crate::tuning::MAX_COVERAGE_STEPS;
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
-
-/// The maximum number of conditions and values that the search for one query looks at.
-const MAX_SEARCH_STEPS: usize = 200_000;
 
 /// Fails with `Invalid` if the filter of a query may match a row that the index leaves out. `find` returns the field with
 /// a name.
@@ -42,7 +40,7 @@ pub(super) fn check<'d>(
     };
     let mut search = RowSearch {
         find,
-        steps_left: MAX_SEARCH_STEPS,
+        steps_left: MAX_COVERAGE_STEPS,
     };
 
     // Search for a row that matches the query and violates a condition of the index.

@@ -23,6 +23,7 @@ use super::extract::RowContribution;
 use super::page_token::PageToken;
 use super::text::GapWords;
 use super::{Datum, Field, IndexDefinition, QueryPlan, layout, ranges, unsuitable};
+use crate::tuning::{INITIAL_GAP_ROWS, MAX_EXAMINED_GAP_BYTES};
 use kvorum_definitions::index::keys::{INDEX_GAP, index_prefix, index_version_range};
 use kvorum_definitions::index::limits::{
     MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES, MAX_QUERY_DEAD_LETTERS,
@@ -30,11 +31,6 @@ use kvorum_definitions::index::limits::{
 use kvorum_definitions::index::{IndexVersionId, SortOrder};
 use kvorum_types::codec::keyspace::DERIVED_HEADER_BYTES;
 use kvorum_types::{Direction, Error, KeyRange, Result, limits, prefix_end};
-
-/// The maximum size of the gaps that one page of a query examines.
-const MAX_EXAMINED_BYTES: usize = 64 * 1024 * 1024;
-/// The number of gaps in the first read.
-const INITIAL_ROWS: usize = 16;
 
 /// Returns the key range of all gaps of an index version.
 pub fn gap_range((id, version): IndexVersionId) -> KeyRange {
@@ -247,7 +243,7 @@ impl<'p> GapReader<'p> {
     /// all remaining ranges, so one read is enough for an index with few gaps.
     pub fn next_scan(&self) -> Option<(KeyRange, usize)> {
         let (first, last) = (self.ranges.front()?, self.ranges.back()?);
-        let rows = (4 * self.examined_rows).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
+        let rows = (4 * self.examined_rows).clamp(INITIAL_GAP_ROWS, limits::MAX_PAGE_ROWS);
         Some((KeyRange::new(first.start.clone(), last.end.clone()), rows))
     }
 
@@ -304,9 +300,11 @@ impl<'p> GapReader<'p> {
 
         self.examined_rows += 1;
         self.examined_bytes += value.len();
-        if self.examined_rows > MAX_QUERY_DEAD_LETTERS || self.examined_bytes > MAX_EXAMINED_BYTES {
+        if self.examined_rows > MAX_QUERY_DEAD_LETTERS
+            || self.examined_bytes > MAX_EXAMINED_GAP_BYTES
+        {
             return Err(Error::invalid(format!(
-                "this query must examine more than {MAX_QUERY_DEAD_LETTERS} rows or {MAX_EXAMINED_BYTES} bytes that index \
+                "this query must examine more than {MAX_QUERY_DEAD_LETTERS} rows or {MAX_EXAMINED_GAP_BYTES} bytes that index \
                  {name} can't index, such as {}. Correct the rows that `kvorum index dead-letters {name}` lists, or \
                  {ALLOW_INCOMPLETE}",
                 kvorum_types::quoted_key(user_key)

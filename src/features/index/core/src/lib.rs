@@ -54,6 +54,7 @@ mod reader;
 mod row;
 mod tenant;
 mod text;
+mod tuning;
 mod unique;
 mod unsuitable;
 

@@ -16,12 +16,11 @@ use bytes::Bytes;
 use itertools::Itertools;
 
 use super::{Datum, FilterCondition, FilterExpr, IndexDefinition, QueryPlan, SortOrder, layout};
+use crate::tuning::MAX_SHARED_ENTRIES;
 use kvorum_types::{Direction, Error, Result, key_after};
 
 /// The maximum size of a value that each entry of a row has a copy of. A larger one becomes a shared value.
 pub(super) const MAX_COPIED_BYTES: usize = 512;
-/// The maximum number of entries with a shared value in one [`ScannedRows`]. This limits these values to 1 MiB.
-const MAX_SHARED_ENTRIES: usize = 16;
 
 /// Returns the fields of each index key of a row, in their comparable form. `fields` has the row's values for them.
 /// The unsuitable elements of a list have no key.

@@ -58,6 +58,7 @@ use super::expiries::{self, ExpiryChanges};
 use super::{
     CombinedDeltas, Delta, IndexDefinition, IndexKind, RowError, RowErrorPolicy, RowTimestamps,
 };
+use crate::tuning::{MAX_BATCH_CHANGES, MAX_HALVINGS, MAX_ROWS_PER_REPEAT, MIN_COALESCING_ROWS};
 use kvorum_types::codec;
 use kvorum_types::{
     BeforeImage, Change, Error, Expiry, KeyRange, Record, Result, Timestamp, TxnWrite, key_after,
@@ -105,14 +106,6 @@ const HARD_LIMITS: BatchSize = BatchSize {
 };
 /// The commit timestamp in [`IndexState::Halted`] for a row of the initial scan, which belongs to no transaction.
 const NO_TRANSACTION: Timestamp = Timestamp::ZERO;
-/// The size limits are halved after a batch has taken too long, but at most this many times.
-const MAX_HALVINGS: u32 = 6;
-/// A batch is *coalescing* if it saves writes, because at least one in this number of its rows has changed repeatedly.
-const MAX_ROWS_PER_REPEAT: usize = 100;
-/// Ends a batch even if its changes add nothing to write, so that the watermark advances while an index catches up.
-const MAX_BATCH_CHANGES: usize = 50_000;
-/// A batch with fewer user rows is so cheap that delaying it isn't worthwhile.
-const MIN_COALESCING_ROWS: usize = 200;
 
 /// The changes that a projector writes in one transaction.
 #[derive(Clone, Debug)]

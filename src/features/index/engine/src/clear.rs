@@ -1,10 +1,9 @@
 //! Deletes the rows of an index version that is no longer needed.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use crate::store::IndexStore;
+use crate::tuning::{CLEAR_TIMEOUT, CLEARED_ROWS_PER_TXN};
 use crate::wire::{protection_owner, version_ref};
 use kvorum_client::Client;
 use kvorum_definitions::index::keys::index_version_range;
@@ -12,9 +11,6 @@ use kvorum_index_core::{IndexVersionId, checkpoint_key};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
-
-const ROWS_PER_TXN: usize = 1_000;
-const TXN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Deletes all rows of an index version, and then reports the deletion to the catalogue. Retries each of
 /// these steps until it succeeds.
@@ -55,7 +51,7 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
         key: checkpoint_key(id),
     }];
     store
-        .commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT)
+        .commit(start, Vec::new(), fence, Instant::now() + CLEAR_TIMEOUT)
         .await?;
 
     // A unique index must hand over its recovery marker, if it has one, and stop checking writes.
@@ -63,9 +59,9 @@ async fn clear(store: &IndexStore, client: &Client, name: &str, id: IndexVersion
     crate::unique::end(store, id).await?;
 
     let mut range = index_version_range(id.0, id.1);
-    let mut max_rows = ROWS_PER_TXN;
+    let mut max_rows = CLEARED_ROWS_PER_TXN;
     loop {
-        let deadline = Instant::now() + TXN_TIMEOUT;
+        let deadline = Instant::now() + CLEAR_TIMEOUT;
         let page = store
             .page(
                 range.clone(),

@@ -23,24 +23,19 @@
 //! which it is complete.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::extraction::DistributedExtraction;
-use crate::store::{IndexStore, MAX_INLINE_BYTES};
+use crate::store::IndexStore;
 use crate::stream::ProjectorStream;
+use crate::tuning::{COALESCING_WAIT, LOADED_BYTES, MAX_INLINE_BYTES};
 use crate::turns::{Turn, Turns};
 use kvorum_changelog::CursorState;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_index_core::{IndexCheckpoint, ProjectionBatch};
 use kvorum_types::{BeforeImage, Change, Changes, Result, Timestamp};
-
-/// How much longer a batch collects changes if it [prefers waiting](ProjectionBatch::prefers_waiting) and no caller waits.
-const COALESCING_WAIT: Duration = Duration::from_millis(900);
-/// The size of the values of a large transaction that are in memory at a time.
-const LOADED_BYTES: usize = 128 * 1024;
 
 /// How much of an event a batch has taken. Unless it is the whole event, the next batch must receive it again.
 #[derive(PartialEq, Eq)]

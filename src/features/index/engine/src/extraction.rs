@@ -16,7 +16,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -25,22 +24,13 @@ use tokio::time::Instant;
 use crate::feed::event_bytes;
 use crate::store::IndexStore;
 use crate::stream::ProjectorStream;
+use crate::tuning;
 use kvorum_client::{ChangeEvent, Delivery};
 use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition, RowTimestamps, text_format};
 use kvorum_memory::ComputeLimiter;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{PeerCall, PeerCallClass};
 use kvorum_types::{BeforeImage, Change, Error, NodeId, Result};
-
-/// The size of the events that are divided at a time. The projector keeps any single event that is larger.
-const WINDOW_BYTES: usize = 1024 * 1024;
-/// The smallest amount of work per node. An index with few changes therefore never waits for a helper.
-const MIN_SHARE_BYTES: usize = 32 * 1024;
-/// A helper stops before its deltas exceed this size.
-const MAX_REPLY_BYTES: usize = 2 * 1024 * 1024;
-const HELPER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a projector works alone after a helper has failed.
-const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The rows of one event: each user key with its previous and its new value.
 type EventRows = Vec<(Bytes, Option<Bytes>, Option<Bytes>)>;
@@ -89,7 +79,7 @@ fn compute(definition: &IndexDefinition, events: Vec<EventRows>) -> Vec<EventDel
                 continue;
             };
             size_bytes += size_of::<Delta>() + key.len() + delta.size_bytes();
-            if size_bytes > MAX_REPLY_BYTES {
+            if size_bytes > tuning::MAX_HELPER_REPLY_BYTES {
                 break 'events;
             }
             deltas.insert(key, delta);
@@ -179,7 +169,10 @@ impl DistributedExtraction {
         let Some(expected) = self.window.front() else {
             // The window is used up. The projector computes this event, and divides the following ones.
             if !self.helpers.is_empty() {
-                self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES));
+                self.divide(
+                    event_bytes(delivery),
+                    stream.read_ahead(tuning::EXTRACTION_WINDOW_BYTES),
+                );
             }
             return EventDeltas::new();
         };
@@ -202,7 +195,7 @@ impl DistributedExtraction {
             return deltas;
         }
         self.helpers.clear();
-        self.paused_until = Instant::now() + FAILURE_PAUSE;
+        self.paused_until = Instant::now() + tuning::HELPER_FAILURE_PAUSE;
         EventDeltas::new()
     }
 
@@ -213,7 +206,7 @@ impl DistributedExtraction {
             offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
         let share_bytes = total_bytes
             .div_ceil(self.helpers.len() + 1)
-            .max(MIN_SHARE_BYTES);
+            .max(tuning::MIN_SHARE_BYTES);
         let mut shares: HashMap<NodeId, HelperShare> = HashMap::new();
         for event in events {
             let size_bytes = event_bytes(event);
@@ -222,7 +215,7 @@ impl DistributedExtraction {
 
             let mut computed_by = ComputedBy::Projector;
             if share_number > 0
-                && size_bytes <= WINDOW_BYTES
+                && size_bytes <= tuning::EXTRACTION_WINDOW_BYTES
                 && let Some(helper) = self.helpers.get(share_number - 1)
             {
                 let share = shares.entry(*helper).or_default();
@@ -255,7 +248,7 @@ async fn send(store: IndexStore, helper: NodeId, definition: IndexDefinition, sh
         share.events,
     );
     match CALL
-        .send(store.multiraft(), helper, &request, HELPER_TIMEOUT)
+        .send(store.multiraft(), helper, &request, tuning::HELPER_TIMEOUT)
         .await
     {
         Ok(deltas) => {

@@ -17,6 +17,7 @@ use crate::projector::ProjectorCommand;
 use crate::projectors::Projectors;
 use crate::query::VersionReader;
 use crate::store::IndexStore;
+use crate::tuning::LETTERS_IN_PAGE;
 use crate::unique::{self, UniqueCheck};
 use crate::wire;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
@@ -33,9 +34,6 @@ use kvorum_transactions::WriteCheck;
 use kvorum_types::bugs::Bug;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, RequestId, Result, Timestamp};
-
-/// The maximum number of dead letters in one page.
-const LETTERS_IN_PAGE: usize = 500;
 
 pub struct IndexFeature {
     node: Arc<FeatureContext>,

@@ -6,13 +6,13 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{SetOnce, broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::tuning;
 use crate::turns::Turns;
 use kvorum_client::{
     ChangeEvent, ChangeStream, Client, Delivery, Oversized, Since, SubscribeOptions,
@@ -21,21 +21,6 @@ use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_platform::{BytePermit, ByteSemaphore, task};
 use kvorum_types::limits::MAX_TXN_KEYS;
 use kvorum_types::{Result, Timestamp};
-
-/// The number of batches that the feed keeps for a slow projector.
-pub const MAX_BATCHES: usize = 128;
-/// The feed adds no more events to a batch that has reached this size, in bytes.
-const BATCH_BYTES: usize = 128 * 1024;
-/// The pause between small batches, unless a caller waits for an index. Without it, each log entry would wake all
-/// projectors, and [`MAX_BATCHES`] would be used up while a projector writes a single transaction.
-const BATCH_PAUSE: Duration = Duration::from_millis(10);
-/// The maximum size of a transaction in a feed, in bytes. This limits the memory of the feed. Each projector
-/// reads larger transactions with its own subscription.
-pub const MAX_SHARED_TXN_BYTES: usize = 512 * 1024;
-/// A projector joins the feed when it is at most this far behind, in milliseconds.
-const JOIN_WITHIN_MS: u64 = 1_000;
-/// Smaller batches don't count towards the memory of the feeds, so that busy feeds don't end the quiet ones.
-const MIN_COUNTED_BYTES: usize = 1024;
 
 /// Events that stay in memory until all projectors of a feed have received them.
 pub struct FeedBatch {
@@ -149,7 +134,7 @@ impl ChangeFeed {
     pub fn join(&self, position: Timestamp) -> Option<FeedReceiver> {
         let published = self.published.lock();
         let published = published.as_ref()?;
-        if published.position.ms() > position.ms() + JOIN_WITHIN_MS {
+        if published.position.ms() > position.ms() + tuning::JOIN_WITHIN_MS {
             return None;
         }
         Some(FeedReceiver {
@@ -180,7 +165,7 @@ fn subscribe(client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStre
 }
 
 /// Subscribes to changes and sends them to all receivers. Ends after an error, at a transaction that is
-/// larger than [`MAX_SHARED_TXN_BYTES`], or if `memory` has no room for a batch.
+/// larger than `MAX_SHARED_TXN_BYTES`, or if `memory` has no room for a batch.
 async fn publish(
     client: Client,
     prefix: Bytes,
@@ -191,7 +176,7 @@ async fn publish(
 ) -> Result<()> {
     let start = client.timestamp().await?;
     let mut stream = subscribe(&client, &prefix, Since::Timestamp(start))?;
-    let batches = broadcast::Sender::new(MAX_BATCHES);
+    let batches = broadcast::Sender::new(tuning::MAX_FEED_BATCHES);
     *published.lock() = Some(PublishedChanges {
         batches,
         position: start,
@@ -220,13 +205,13 @@ async fn publish(
         let mut next = Some(first);
         while let Some(delivery) = next {
             let event_bytes = event_bytes(&delivery) - size_of::<Delivery>();
-            if event_bytes > MAX_SHARED_TXN_BYTES {
+            if event_bytes > tuning::MAX_SHARED_TXN_BYTES {
                 return Ok(());
             }
             size_bytes += event_bytes;
             batch.push(Arc::new(delivery));
             // Ignore an error here, because the next call of `stream.recv` fails too.
-            next = if size_bytes < BATCH_BYTES {
+            next = if size_bytes < tuning::FEED_BATCH_BYTES {
                 stream.try_recv().and_then(Result::ok)
             } else {
                 None
@@ -234,7 +219,7 @@ async fn publish(
         }
 
         let mut permit = None;
-        if size_bytes >= MIN_COUNTED_BYTES {
+        if size_bytes >= tuning::MIN_COUNTED_BYTES {
             permit = memory.try_acquire((size_bytes + batch.len() * size_of::<Delivery>()) as u64);
             if permit.is_none() {
                 return Ok(());
@@ -255,9 +240,13 @@ async fn publish(
         }
 
         // After two small batches in a row, pause until more events have accumulated, or a caller waits.
-        if size_bytes.max(previous_bytes) < BATCH_BYTES {
+        if size_bytes.max(previous_bytes) < tuning::FEED_BATCH_BYTES {
             // The loop continues after the timeout, and ends above if the feed was dropped.
-            let _ = tokio::time::timeout(BATCH_PAUSE, awaited.wait_for(|ts| *ts > position)).await;
+            let _ = tokio::time::timeout(
+                tuning::FEED_BATCH_PAUSE,
+                awaited.wait_for(|ts| *ts > position),
+            )
+            .await;
         }
         previous_bytes = size_bytes;
     }

@@ -46,6 +46,7 @@ mod service;
 mod store;
 mod stream;
 mod tenant;
+mod tuning;
 mod turns;
 mod unique;
 mod wire;

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::{join, join_all};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,6 +17,7 @@ use crate::feed::{ChangeFeeds, raise};
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
 use crate::query::VersionReader;
 use crate::store::IndexStore;
+use crate::tuning;
 use crate::turns::Turns;
 use crate::unique::UniqueIndexBuilder;
 use crate::wire;
@@ -33,18 +33,6 @@ use kvorum_replica::system_cache::SystemCache;
 use kvorum_requests::FeatureContext;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
-
-/// The interval at which this node checks which projectors it must start or stop.
-const SYNC_INTERVAL: Duration = Duration::from_millis(500);
-const LAG_INTERVAL: Duration = Duration::from_secs(5);
-const LAG_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_COMMANDS: usize = 16;
-/// A node has one turn for each such part of its memory limit. A large batch usually needs up to 10 MiB until it is committed,
-/// and a subscription about 4 MiB.
-const LIMIT_BYTES_PER_LARGE_BATCH: usize = 128 << 20;
-const LIMIT_BYTES_PER_SUBSCRIPTION: usize = 64 << 20;
-/// The batches of all feeds may use one such part of the limit.
-const FEED_PARTS: usize = 32;
 
 struct ProjectorHandle {
     definition: IndexDefinition,
@@ -75,15 +63,15 @@ impl Projectors {
         let limit_bytes = MemoryBudget::new(node.config.memory_mib).limit_bytes;
         let feeds = Arc::new(ChangeFeeds::new(
             node.memory.connection_account(),
-            limit_bytes / LIMIT_BYTES_PER_SUBSCRIPTION,
-            limit_bytes / FEED_PARTS,
+            limit_bytes / tuning::LIMIT_BYTES_PER_SUBSCRIPTION,
+            limit_bytes / tuning::FEED_PARTS,
         ));
         Self {
             node,
             store,
             running: LeaderTasks::default(),
             feeds,
-            large_batches: Turns::new(limit_bytes / LIMIT_BYTES_PER_LARGE_BATCH),
+            large_batches: Turns::new(limit_bytes / tuning::LIMIT_BYTES_PER_LARGE_BATCH),
             clearing: LeaderTasks::default(),
         }
     }
@@ -198,7 +186,7 @@ impl Projectors {
     }
 
     async fn sync_regularly(&self) {
-        let mut timer = AlignedTimer::new(SYNC_INTERVAL);
+        let mut timer = AlignedTimer::new(tuning::SYNC_INTERVAL);
         let catalogue = SystemCache::default();
         loop {
             timer.tick().await;
@@ -266,7 +254,7 @@ impl Projectors {
         );
         let (target, target_receiver) = watch::channel(Timestamp::ZERO);
         let (status_sender, status) = watch::channel(ProjectorStatus::default());
-        let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
+        let (commands, command_receiver) = mpsc::channel(tuning::MAX_QUEUED_COMMANDS);
         let projector = Projector {
             store: self.store.clone(),
             client: client.clone(),
@@ -300,7 +288,7 @@ impl Projectors {
     }
 
     async fn measure_lags(&self) {
-        let mut timer = AlignedTimer::new(LAG_INTERVAL);
+        let mut timer = AlignedTimer::new(tuning::LAG_MEASURE_INTERVAL);
         loop {
             timer.tick().await;
             join_all(self.running.all().into_iter().map(|projector| async move {
@@ -321,7 +309,12 @@ impl Projectors {
         if watermark == Timestamp::ZERO {
             return Ok(());
         }
-        let client = self.node.client.get().await?.with_deadline(LAG_TIMEOUT);
+        let client = self
+            .node
+            .client
+            .get()
+            .await?
+            .with_deadline(tuning::LAG_MEASURE_TIMEOUT);
         let now = self.store.now().await?;
         let seconds = now.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
         let rows = [definition.spec().keys()];

@@ -4,14 +4,15 @@
 //! watermark is valid for every returned row. The *watermark* is the timestamp up to which the index contains all changes
 //! of user rows. It differs from the *read timestamp*, at which the rows of the index itself are read.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::ranking_cache::SearchId;
 use crate::search::SearchDriver;
 use crate::store::IndexStore;
+use crate::tuning::{
+    INITIAL_PAGE_ROWS, MAX_PAGE_DURATION, MAX_PAGE_ITEM_BYTES, MAX_PAGE_ROWS_READ,
+};
 use crate::wire;
 use kvorum_definitions::index::keys::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_index_core::{
@@ -25,18 +26,6 @@ use kvorum_types::json::JsonValue;
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits,
 };
-
-/// A page ends after this number of index rows has been read, even if the page has fewer results than
-/// requested.
-const MAX_ROWS_READ: usize = 50_000;
-/// A page ends when the total size of its results reaches this limit. The limit is checked after each read of
-/// index rows, so the results of the last read may exceed it.
-const MAX_ITEM_BYTES: usize = 1024 * 1024;
-/// The number of index rows in the first read for a page. Each further read for the page is four times as
-/// large, up to [`limits::MAX_PAGE_ROWS`].
-const INITIAL_ROWS: usize = 128;
-/// The time after which a page ends, even if it has fewer results than requested.
-const MAX_DURATION: Duration = Duration::from_millis(500);
 
 /// Reads one version of an index for a request.
 pub struct VersionReader<'a> {
@@ -339,7 +328,7 @@ impl VersionReader<'_> {
         let mut results = PageResults::new();
         let (mut reader, mut next) = IndexReader::start(plan);
         reader.look_ahead();
-        let mut batch_rows = INITIAL_ROWS;
+        let mut batch_rows = INITIAL_PAGE_ROWS;
         while let ScanAction::SeekTo(range) = next {
             let at = ReadAt::Snapshot(read_ts);
             let page = self
@@ -361,7 +350,7 @@ impl VersionReader<'_> {
             let rows = scanned.resolve(&shared)?;
 
             results.rows_read += rows.len();
-            batch_rows = (rows.len() * 4).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
+            batch_rows = (rows.len() * 4).clamp(INITIAL_PAGE_ROWS, limits::MAX_PAGE_ROWS);
             next = reader.push_page(range, rows, rest)?;
             reader.check_cost(results.rows_read)?;
             for item in reader.take_items() {
@@ -452,9 +441,9 @@ impl PageResults {
     }
 
     pub fn is_enough(&self) -> bool {
-        self.size_bytes >= MAX_ITEM_BYTES
-            || self.rows_read >= MAX_ROWS_READ
-            || self.began.elapsed() >= MAX_DURATION
+        self.size_bytes >= MAX_PAGE_ITEM_BYTES
+            || self.rows_read >= MAX_PAGE_ROWS_READ
+            || self.began.elapsed() >= MAX_PAGE_DURATION
     }
 
     pub fn into_page(self, token: Option<Bytes>) -> v1::IndexPage {

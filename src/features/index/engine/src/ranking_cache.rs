@@ -4,22 +4,18 @@
 //! computes it again, so the pages of a search can come from any node, in any order.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::tuning::{MAX_RANKING_AGE, RANKING_SHARE_DIVISOR};
 use kvorum_index_core::{IndexVersionId, Ranking};
 use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_platform::task::spawn;
 use kvorum_types::Timestamp;
 
-/// Frees the memory of searches whose clients don't read the last page.
-const MAX_AGE: Duration = Duration::from_secs(60);
-/// The cache takes at most the largest share of an account, divided by this number.
-const SHARE_DIVISOR: usize = 8;
 /// The memory of an entry without its ranking and its query. Most of it is the task that removes the entry.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
@@ -58,7 +54,7 @@ pub struct RankingCache {
 impl RankingCache {
     pub fn new(limit: &MemoryLimit) -> Self {
         let account = limit.node_account().clone();
-        let max_bytes = account.max_bytes() / SHARE_DIVISOR;
+        let max_bytes = account.max_bytes() / RANKING_SHARE_DIVISOR;
         let entries = Cache::with_weighter(max_bytes as u64, RankingWeighter);
         Self {
             entries: Arc::new(Mutex::new(entries)),
@@ -77,7 +73,7 @@ impl RankingCache {
         let entries = Arc::downgrade(&self.entries);
         let expired = search.clone();
         let expiry = spawn(async move {
-            tokio::time::sleep(MAX_AGE).await;
+            tokio::time::sleep(MAX_RANKING_AGE).await;
             if let Some(entries) = entries.upgrade() {
                 entries.lock().remove(&expired);
             }

@@ -10,12 +10,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::query::{PageResults, complete};
 use crate::ranking_cache::SearchId;
 use crate::store::IndexStore;
+use crate::tuning::SMALL_SEARCH_BYTES;
 use kvorum_index_core::{QueryPlan, SearchHit, SearchReader};
 use kvorum_protocol::v1;
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
-
-/// A search that processes more than this size is large. It waits for a permit, and computes outside the async runtime.
-const SMALL_SEARCH_BYTES: usize = 1024 * 1024;
 
 /// A search begins small. Once it has become large, it keeps its permit until the page is complete.
 enum SearchSize<'a> {

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::ranking_cache::RankingCache;
+use crate::tuning;
 use kvorum_client::Client;
 use kvorum_context::candidates::{CallTimeout, Candidates};
 use kvorum_context::cluster_map;
@@ -30,17 +31,6 @@ use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,
     Timestamp,
 };
-
-/// When the cache has this number of definitions, it is cleared.
-const MAX_DEFINITIONS: usize = 1_000;
-/// How long the locations of the shards are cached, unless a read fails.
-const MAX_MAP_AGE: Duration = Duration::from_secs(2);
-/// The time after which a read tries the next replica.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_KEYS_PER_CALL: usize = 500;
-const MAX_LARGE_SEARCHES: usize = 2;
-/// Values of up to this total size are parsed on a thread of the async runtime.
-pub const MAX_INLINE_BYTES: usize = 32 * 1024;
 
 type RecordsAt = (Timestamp, Vec<Option<Record>>);
 /// Shards in key order, each with its leader. An unknown leader has the id 0.
@@ -84,13 +74,13 @@ impl IndexStore {
             definitions: Arc::default(),
             shards: Arc::default(),
             parsing: Arc::default(),
-            large_searches: Arc::new(Semaphore::new(MAX_LARGE_SEARCHES)),
+            large_searches: Arc::new(Semaphore::new(tuning::MAX_LARGE_SEARCHES)),
         }
     }
 
     /// Runs `work`, which parses values of `size_bytes` in total.
     pub async fn parse<T>(&self, size_bytes: usize, work: impl FnOnce() -> T) -> T {
-        if size_bytes <= MAX_INLINE_BYTES {
+        if size_bytes <= tuning::MAX_INLINE_BYTES {
             work()
         } else {
             self.parsing.run(work).await
@@ -109,7 +99,7 @@ impl IndexStore {
     pub fn add_peer_calls(&self, handlers: &mut CallHandlers) {
         handlers.add(READ, &self.node, |node, (keys, at)| async move {
             node.rows
-                .read_first(&keys, at, Instant::now() + PEER_TIMEOUT)
+                .read_first(&keys, at, Instant::now() + tuning::PEER_TIMEOUT)
                 .await
         });
         handlers.add(
@@ -122,7 +112,7 @@ impl IndexStore {
                         direction,
                         at,
                         max_rows,
-                        Instant::now() + PEER_TIMEOUT,
+                        Instant::now() + tuning::PEER_TIMEOUT,
                     )
                     .await
             },
@@ -160,7 +150,10 @@ impl IndexStore {
     ) -> Result<RecordsAt> {
         match self.node.rows.read_first(keys, at, deadline).await {
             Err(error) if error.kind == ErrorKind::Moved => {
-                let request = (keys[..keys.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
+                let request = (
+                    keys[..keys.len().min(tuning::MAX_KEYS_PER_CALL)].to_vec(),
+                    at,
+                );
                 let range = KeyRange::single(keys[0].clone());
                 Box::pin(self.ask(READ, &request, &range, Direction::Forward, deadline)).await
             }
@@ -204,11 +197,11 @@ impl IndexStore {
         let mut cause = "the deadline has passed".to_owned();
 
         // Try the cached locations first, and then current ones.
-        for max_age in [MAX_MAP_AGE, Duration::ZERO] {
+        for max_age in [tuning::MAX_MAP_AGE, Duration::ZERO] {
             let nodes = replicas_to_ask(&self.shards_in(range, max_age).await?, direction);
             let candidates = Candidates {
                 nodes,
-                limit: CallTimeout::Each(PEER_TIMEOUT),
+                limit: CallTimeout::Each(tuning::PEER_TIMEOUT),
                 follow_hints: true,
             };
             let reply = candidates.try_each("its replicas are unknown", |node, timeout| {
@@ -238,7 +231,7 @@ impl IndexStore {
 
     /// Returns the shards of an index version. The result may be outdated.
     pub async fn shards(&self, (id, version): IndexVersionId) -> Result<IndexShards> {
-        self.shards_in(&index_version_range(id, version), MAX_MAP_AGE)
+        self.shards_in(&index_version_range(id, version), tuning::MAX_MAP_AGE)
             .await
     }
 
@@ -312,7 +305,7 @@ impl IndexStore {
         };
         let definition = IndexDefinition::decode(&record.value)?;
         let mut definitions = self.definitions.lock();
-        if definitions.len() >= MAX_DEFINITIONS {
+        if definitions.len() >= tuning::MAX_CACHED_DEFINITIONS {
             definitions.clear();
         }
         definitions.insert(id, definition.clone());

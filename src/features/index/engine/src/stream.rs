@@ -26,13 +26,10 @@ use tokio::time::{Instant, sleep_until};
 use crate::feed::{
     ChangeFeed, ChangeFeeds, FeedBatch, FeedReceiver, event_bytes, position_of, raise,
 };
+use crate::tuning::{MAX_TIME_SLICE, TIME_SLICE};
 use crate::turns::Turn;
 use kvorum_client::{ChangeStream, Client, Delivery, Since};
 use kvorum_types::{Result, Timestamp};
-
-/// The usual time slice. It doubles after each turn without an event, so that even a slow read completes.
-const TIME_SLICE: Duration = Duration::from_secs(1);
-const MAX_TIME_SLICE: Duration = Duration::from_secs(32);
 
 /// Where a projector gets its events from.
 ///
@@ -301,7 +298,7 @@ impl ProjectorStream {
 #[allow(clippy::disallowed_methods)] // These tests are not simulated.
 mod tests {
     use super::*;
-    use crate::feed::{MAX_BATCHES, MAX_SHARED_TXN_BYTES};
+    use crate::tuning::{MAX_FEED_BATCHES, MAX_SHARED_TXN_BYTES};
     use kvorum_client::ChangeEvent;
     // This is the compiled library. With this crate's own type, the whole node would be compiled again.
     use kvorum::testing::TestStore;
@@ -361,7 +358,7 @@ mod tests {
             slow.feed.as_ref().expect("a feed")
         ));
         // The slow projector misses batches of the feed, because it reads nothing in the meantime.
-        for _ in 0..2 * MAX_BATCHES {
+        for _ in 0..2 * MAX_FEED_BATCHES {
             all.extend(write(&client, 1).await);
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);
         }

@@ -3,19 +3,16 @@
 use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::cache_budget::CacheReservation;
 use crate::clock::EngineClock;
 use crate::engine::{CachePolicy, ProcessEngine};
 use crate::locks::{LockedObject, ObjectLocks};
 use crate::task_index::IndexEntries;
+use crate::tuning::MAX_CACHED_PROCESSES;
 use kvorum_types::Timestamp;
 
-/// An older copy is checked before its use, because a transaction with an old start timestamp may be rejected.
-pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
-/// With more processes in memory, those with [`CachePolicy::KeepUnlessFull`] are evicted.
-const MAX_CACHED: usize = 4_096;
 /// The memory of a copy's lock, of its place in the table, and of its index entries.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
@@ -63,7 +60,7 @@ impl<E: ProcessEngine> LockedProcess<'_, E> {
             // The state of an outdated copy may be that of a failed commit, so it can't end the pin.
             CachePolicy::Evict if process.is_outdated => false,
             CachePolicy::Evict => return false,
-            CachePolicy::KeepUnlessFull => self.processes.count() <= MAX_CACHED,
+            CachePolicy::KeepUnlessFull => self.processes.count() <= MAX_CACHED_PROCESSES,
             CachePolicy::Keep => true,
         };
         let size_bytes = cached_bytes::<E>(&self.key, &process.state);

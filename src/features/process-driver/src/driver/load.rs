@@ -6,10 +6,11 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::cache::{CachedProcess, MAX_CACHE_AGE};
+use super::cache::CachedProcess;
 use super::state::Driver;
 use crate::engine::{Freshness, ProcessEngine};
 use crate::task_index::IndexEntries;
+use crate::tuning::MAX_CACHE_AGE;
 use crate::work_memory::WorkKind;
 use kvorum_types::{ReadAt, Result};
 

@@ -15,22 +15,15 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::state::Driver;
 use crate::engine::ProcessEngine;
 use crate::pollers::{PolledTasks, Poller};
 use crate::queues::{PollResult, QueuedTask, TaskOffer};
+use crate::tuning::{DISPATCH_TIMEOUT, DRIVER_START_TIMEOUT, MAX_POLL_ATTEMPTS};
 use crate::waiters::WaitDeadline;
 use kvorum_types::Result;
-
-/// When a poll stops accepting new tasks, other tasks may already be on their way to it. This is how long the
-/// poll waits for them. A task that arrives later becomes ready again.
-const DISPATCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long even a poll without a waiting time waits for a new driver.
-const START_TIMEOUT: Duration = Duration::from_millis(500);
-/// A poll ends without a task if this many attempts have found only tasks that can't be dispatched.
-const MAX_POLL_ATTEMPTS: usize = 16;
 
 /// A poll, and the dispatched tasks that it will return. If the worker disconnects first, they become ready again.
 struct ReceivedTasks<'d, E: ProcessEngine> {
@@ -128,12 +121,12 @@ impl<E: ProcessEngine> Driver<E> {
     /// Reads the first stored tasks of a queue into memory, unless they are there already.
     ///
     /// The driver must be ready for this: it must know the time, and that no backup is being restored. If it isn't ready
-    /// within `START_TIMEOUT`, nothing is read.
+    /// within `DRIVER_START_TIMEOUT`, nothing is read.
     async fn read_next_tasks(&self, queue: &str) -> Result<()> {
         // The token `starting` is cancelled when the start is over.
         let mut is_ready = self.starting.is_cancelled();
         if !is_ready {
-            is_ready = timeout(START_TIMEOUT, self.ready()).await.is_ok();
+            is_ready = timeout(DRIVER_START_TIMEOUT, self.ready()).await.is_ok();
         }
         if is_ready {
             self.queues.read_next(queue).await?;

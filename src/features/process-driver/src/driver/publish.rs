@@ -10,9 +10,7 @@ use super::state::Driver;
 use crate::engine::ProcessEngine;
 use crate::queues::QueueEvent;
 use crate::task_index::{IndexEntries, ReadyTask};
-
-/// An older task that enters the memory is only being read again, and doesn't count as added.
-const MAX_NEW_TASK_AGE_MS: u64 = 5_000;
+use crate::tuning::MAX_NEW_TASK_AGE_MS;
 
 /// A due time that has always passed.
 const AT_ONCE_MS: u64 = 0;

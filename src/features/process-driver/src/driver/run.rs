@@ -16,22 +16,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use tokio::time::{Duration, sleep};
+use tokio::time::sleep;
 
-use super::cache::MAX_CACHE_AGE;
 use super::state::Driver;
 use crate::engine::{Freshness, ProcessEngine};
 use crate::task_index::{Subqueue, parse_task_key, partition, row_key};
-use crate::timers::TICK;
+use crate::tuning;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_types::codec::keyspace::partitioned_range;
 use kvorum_types::{Error, Result, Timestamp};
-
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// Records can be large, and the takeover only needs their keys.
-const ROWS_PER_READ: usize = 100;
-const CONCURRENT_TICKS: usize = 32;
 
 /// What the takeover knows about the rows of processes that the shard already has.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -135,7 +129,11 @@ impl<E: ProcessEngine> Driver<E> {
         for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {
             for range in self.shard.ranges(&[kind]) {
                 let mut rest = Some(range);
-                while let Some(rows) = self.store().next_page(&mut rest, at, ROWS_PER_READ).await? {
+                while let Some(rows) = self
+                    .store()
+                    .next_page(&mut rest, at, tuning::TAKEOVER_ROWS_PER_READ)
+                    .await?
+                {
                     for (key, _) in rows {
                         // Copy the key, because it shares its buffer with the whole row.
                         self.wake(Bytes::copy_from_slice(&key)).await;
@@ -217,7 +215,7 @@ impl<E: ProcessEngine> Driver<E> {
             };
             let mut keys: Vec<_> = rows.iter().filter_map(head_key).collect();
             keys.dedup();
-            for keys in keys.chunks(CONCURRENT_TICKS) {
+            for keys in keys.chunks(tuning::CONCURRENT_TICKS) {
                 if self.stopping.is_cancelled() {
                     return Err(stopped());
                 }
@@ -244,9 +242,9 @@ impl<E: ProcessEngine> Driver<E> {
     /// Removes unused processes from memory.
     async fn run_sweeps(&self, engine: &E) {
         loop {
-            sleep(SWEEP_INTERVAL).await;
+            sleep(tuning::CACHE_SWEEP_INTERVAL).await;
             self.processes.retain(|process| {
-                process.is_pinned || process.checked_at.elapsed() < MAX_CACHE_AGE
+                process.is_pinned || process.checked_at.elapsed() < tuning::MAX_CACHE_AGE
             });
             // Forget the locks of records that nobody holds. `retain` always keeps those that are held.
             self.records.locks.retain(|()| false);
@@ -267,7 +265,7 @@ impl<E: ProcessEngine> Driver<E> {
     /// In users' tests, advances the clock to the next timer whenever there is nothing else to do.
     async fn skip_time(&self, engine: &E) {
         while self.clock.skips() {
-            sleep(TICK).await;
+            sleep(tuning::TIMER_TICK).await;
             if self.first_timer_ms().is_some() && self.is_idle() && engine.may_skip_time() {
                 // Work that has just ended may have set an earlier timer.
                 self.clock.advance_to(self.first_timer_ms().unwrap_or(0));

@@ -25,14 +25,12 @@ use crate::own_writes::OwnWrites;
 use crate::queues::{QueueRate, QueueStats, TaskQueues, TokenBuckets};
 use crate::store::{EngineShard, ShardStore};
 use crate::timers::Timers;
+use crate::tuning::DAMAGED_PAUSE_MS;
 use crate::waiters::stopped;
 use kvorum_pacing::Backoff;
 use kvorum_platform::TaskGroup;
 use kvorum_types::codec::keyspace::PARTITIONED;
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// The time after which a damaged process or record is read again.
-const DAMAGED_PAUSE_MS: u64 = 60_000;
 
 /// Records have their own timers and tasks, because they wait for other shards. If one of those is unavailable, the
 /// processes of this shard still continue.

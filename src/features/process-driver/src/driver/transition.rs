@@ -29,9 +29,8 @@ use super::cache::{CachedProcess, LockedProcess, cached_bytes};
 use super::state::Driver;
 use crate::engine::{Freshness, ProcessChange, ProcessEngine};
 use crate::task_index::IndexEntries;
+use crate::tuning::MAX_TRANSITION_ATTEMPTS;
 use kvorum_types::{Error, ErrorKind, Result, TxnWrite};
-
-const MAX_ATTEMPTS: usize = 20;
 
 type ProcessOperation<'o, S, T> = dyn FnMut(&mut S) -> (ProcessChange, T) + Send + 'o;
 
@@ -58,7 +57,9 @@ impl<E: ProcessEngine> Driver<E> {
             let attempt = self.attempt(key, &mut locked.slot, freshness, operation);
             match attempt.await {
                 Ok(Attempt::Done(result)) => return Ok((result, locked)),
-                Ok(Attempt::Outdated) if attempts < MAX_ATTEMPTS => freshness = Freshness::Checked,
+                Ok(Attempt::Outdated) if attempts < MAX_TRANSITION_ATTEMPTS => {
+                    freshness = Freshness::Checked
+                }
                 Ok(Attempt::Outdated) => break too_many_conflicts(),
                 Err(error) => break error,
             }

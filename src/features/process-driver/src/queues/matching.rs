@@ -26,8 +26,9 @@ use std::sync::Arc;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 use tokio::time::{Duration, timeout};
 
-use super::{MAX_POLLERS, QueuedTask, TaskQueue, TaskQueues};
+use super::{QueuedTask, TaskQueue, TaskQueues};
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, charge_tasks};
+use crate::tuning::MAX_POLLERS;
 use kvorum_memory::CallMemory;
 use kvorum_pacing::Backoff;
 use kvorum_platform::task::spawn;

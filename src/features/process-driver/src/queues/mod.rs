@@ -41,8 +41,9 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot};
 use crate::pollers::{Poller, Pollers};
 use crate::store::EngineShard;
 use crate::task_index::{FinishTag, ProcessRows, ReadyTask, Subqueue, partition};
+use crate::tuning::{MAX_FAIRNESS_KEYS, MAX_WINDOW_BYTES, SWEEP_QUEUES};
 use crate::waiters::stopped;
-use crate::window::{MAX_WINDOW_BYTES, PrefetchWindow, WindowEntry, read_pages};
+use crate::window::{PrefetchWindow, WindowEntry, read_pages};
 use fairness::VirtualClock;
 use kvorum_types::Result;
 use rate_limits::{PermitSource, QueuePermits};
@@ -54,12 +55,6 @@ pub use matching::{PollResult, TaskOffer};
 pub use rate_limits::{QueueRate, TokenBuckets};
 pub use ready::QueuedTask;
 pub use stats::{QueueEvent, QueueStats, TaskStats};
-
-pub const MAX_POLLERS: usize = 4_096;
-/// Unused queues are removed once the number of queues has doubled since the last removal, and is at least this.
-pub const SWEEP_QUEUES: usize = 1_024;
-/// With more fairness keys, those with the smallest backlogs are forgotten. Their next tasks may overtake earlier ones.
-const MAX_FAIRNESS_KEYS: usize = 65_536;
 
 struct TaskQueue<M> {
     ready: ReadyQueue,

@@ -11,18 +11,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
+use crate::tuning::{
+    MAX_BUCKET_AGE, MAX_RATE_BUCKETS, PERMIT_RECHECK_DELAY, RESERVATIONS_PER_S, THROTTLED_TIME,
+};
 use kvorum_pacing::RateLimiter;
 use kvorum_types::{Error, Result};
-
-/// For this time after a task was delayed, the queue is reported as throttled.
-const THROTTLED_TIME: Duration = Duration::from_secs(30);
-/// A queue without permits is checked again after this time, unless it changes earlier.
-const UNKNOWN_DELAY: Duration = Duration::from_secs(10);
-/// A bucket that is not full yet is forgotten if it has been unused for this time.
-const MAX_BUCKET_AGE: Duration = Duration::from_secs(3_600);
-/// A shard reserves enough permits at once to need only about this many reservations per second.
-const RESERVATIONS_PER_S: f64 = 20.0;
-const MAX_BUCKETS: usize = 10_000;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct QueueRate {
@@ -102,7 +95,7 @@ impl QueuePermits {
     /// and the result only says when to check again.
     pub fn delay(&self) -> Option<Duration> {
         if self.rate()?.tasks_per_s <= 0.0 || self.count == 0 {
-            return Some(UNKNOWN_DELAY);
+            return Some(PERMIT_RECHECK_DELAY);
         }
         self.delayed_until?
             .checked_duration_since(Instant::now())
@@ -142,9 +135,9 @@ impl TokenBuckets {
     pub fn reserve(&self, rate: &QueueRate) -> Result<Duration> {
         let now = Instant::now();
         let mut buckets = self.0.lock();
-        if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&rate.name) {
+        if buckets.len() >= MAX_RATE_BUCKETS && !buckets.contains_key(&rate.name) {
             return Err(Error::overloaded(format!(
-                "{MAX_BUCKETS} rate limits of task queues are in use; try again later"
+                "{MAX_RATE_BUCKETS} rate limits of task queues are in use; try again later"
             )));
         }
         let new = || (RateLimiter::per_second(rate.tasks_per_s), now);

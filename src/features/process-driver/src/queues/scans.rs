@@ -15,25 +15,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::TaskQueues;
 use super::stats::QueueStats;
 use crate::task_index::{Subqueue, parse_task_key};
+use crate::tuning;
 use kvorum_platform::task::spawn;
 use kvorum_types::{KeyRange, Result};
 
-const PAGE_ROWS: usize = 256;
-/// If the last backlog scan found more tasks than this in a queue, `backlog` returns that result instead of reading the
-/// queue's rows again.
-const MAX_RECOUNTED_TASKS: u64 = 100_000;
-/// A backlog scan counts this many queues separately, and all further ones together, as [`OTHER_QUEUES`].
-const MAX_SCANNED_QUEUES: usize = 1_024;
 const OTHER_QUEUES: &str = "";
-const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
-/// The pause after a backlog scan is at least this many times as long as the scan.
-const SCAN_PAUSE_FACTOR: u32 = 50;
 
 /// The backlogs according to the last scan of all rows. They are used for the queues that are only partly in memory.
 #[derive(Default)]
@@ -66,13 +58,13 @@ impl BacklogScan {
         let pause = match counted {
             Ok(backlogs) => {
                 self.backlogs = Some(backlogs);
-                MIN_SCAN_PAUSE.max(began.elapsed() * SCAN_PAUSE_FACTOR)
+                tuning::MIN_SCAN_PAUSE.max(began.elapsed() * tuning::SCAN_PAUSE_FACTOR)
             }
             Err(error) => {
                 tracing::debug!(%error, "can't count the ready tasks");
                 self.backlogs = None;
                 self.is_current = false;
-                MIN_SCAN_PAUSE
+                tuning::MIN_SCAN_PAUSE
             }
         };
         self.is_running = false;
@@ -91,10 +83,13 @@ impl<M> TaskQueues<M> {
             |(store, mut ranges)| async move {
                 let at = store.now().await?;
                 let mut keys = Vec::new();
-                while keys.len() < PAGE_ROWS && !ranges.is_empty() {
+                while keys.len() < tuning::BACKLOG_PAGE_ROWS && !ranges.is_empty() {
                     // `next_page` replaces `rest` with the unread part of the range, or with `None` at its end.
                     let mut rest = ranges.pop();
-                    if let Some(rows) = store.next_page(&mut rest, at, PAGE_ROWS).await? {
+                    if let Some(rows) = store
+                        .next_page(&mut rest, at, tuning::BACKLOG_PAGE_ROWS)
+                        .await?
+                    {
                         keys.extend(rows.into_iter().map(|(key, _)| key));
                     }
                     if let Some(rest) = rest {
@@ -163,7 +158,7 @@ impl<M> TaskQueues<M> {
             return Ok(stats);
         }
         if let Some(stats) = self.scanned_backlog(name)
-            && stats.total().count > MAX_RECOUNTED_TASKS
+            && stats.total().count > tuning::MAX_RECOUNTED_TASKS
         {
             return Ok(stats);
         }
@@ -190,7 +185,7 @@ impl<M> TaskQueues<M> {
         while let Some(keys) = pages.try_next().await? {
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
                 let has_capacity =
-                    backlogs.len() < MAX_SCANNED_QUEUES || backlogs.contains_key(name);
+                    backlogs.len() < tuning::MAX_SCANNED_QUEUES || backlogs.contains_key(name);
                 let name = if has_capacity { name } else { OTHER_QUEUES };
                 backlogs.entry(name.to_owned()).or_default().count(&task);
             }

@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::task_index::TaskPosition;
-
-const BUCKET_MS: u64 = 5_000;
-const BUCKETS: usize = 6;
+use crate::tuning::{STATS_BUCKET_MS, STATS_BUCKETS};
 
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskStats {
@@ -71,7 +69,7 @@ pub enum QueueEvent {
 
 #[derive(Clone, Copy, Default)]
 struct MeterBucket {
-    /// The time of the bucket, in units of `BUCKET_MS` since 1970.
+    /// The time of the bucket, in units of `STATS_BUCKET_MS` since 1970.
     number: u64,
     added: u32,
     dispatched: u32,
@@ -79,12 +77,12 @@ struct MeterBucket {
 
 /// Counts the events of a queue in a ring of buckets of 5 s each. Its rates are averages over the last 25 to 30 s.
 #[derive(Default)]
-pub struct RateMeter([MeterBucket; BUCKETS]);
+pub struct RateMeter([MeterBucket; STATS_BUCKETS]);
 
 impl RateMeter {
     pub fn record(&mut self, event: QueueEvent, now_ms: u64) {
-        let number = now_ms / BUCKET_MS;
-        let bucket = &mut self.0[number as usize % BUCKETS];
+        let number = now_ms / STATS_BUCKET_MS;
+        let bucket = &mut self.0[number as usize % STATS_BUCKETS];
         if bucket.number != number {
             *bucket = MeterBucket {
                 number,
@@ -101,13 +99,13 @@ impl RateMeter {
 
     pub fn rates(&self, now_ms: u64) -> TaskStats {
         // The newest bucket is only partly over.
-        let span_ms = (BUCKETS as u64 - 1) * BUCKET_MS + now_ms % BUCKET_MS;
+        let span_ms = (STATS_BUCKETS as u64 - 1) * STATS_BUCKET_MS + now_ms % STATS_BUCKET_MS;
         let span_s = span_ms as f32 / 1000.0;
-        let current_number = now_ms / BUCKET_MS;
+        let current_number = now_ms / STATS_BUCKET_MS;
 
         let mut rates = TaskStats::default();
         for bucket in &self.0 {
-            let is_recent = bucket.number + BUCKETS as u64 > current_number;
+            let is_recent = bucket.number + STATS_BUCKETS as u64 > current_number;
             if is_recent {
                 rates.added_per_s += bucket.added as f32 / span_s;
                 rates.dispatched_per_s += bucket.dispatched as f32 / span_s;

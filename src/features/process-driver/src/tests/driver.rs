@@ -7,8 +7,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 
 use super::support::{HOUR_MS, Job, Jobs, NOW_MS, TestStore, key, until};
-use crate::timers::MANY_TRANSIENT;
-use crate::window::MAX_WINDOW_BYTES;
+use crate::tuning::{MANY_TRANSIENT_TIMERS, MAX_WINDOW_BYTES};
 use crate::{EngineClock, Freshness, ProcessChange, ShardStore, Timers};
 use kvorum_memory::{MemoryLimit, Purpose};
 use kvorum_types::codec::keyspace::{partition_shard_starts, partitioned_range};
@@ -324,7 +323,7 @@ async fn a_jump_of_the_clock_ends_the_wait_for_a_timer() {
 
 #[tokio::test]
 async fn retries_precede_an_older_stored_timer_only_if_there_are_many() {
-    for (retries, first_letter) in [(1, b's'), (MANY_TRANSIENT, b'r')] {
+    for (retries, first_letter) in [(1, b's'), (MANY_TRANSIENT_TIMERS, b'r')] {
         let timers = Timers::default();
         let store = TestStore::default();
         let clock = EngineClock::new(false, |_| NOW_MS);

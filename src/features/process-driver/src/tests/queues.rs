@@ -7,8 +7,9 @@ use futures::FutureExt;
 
 use super::support::{Job, Jobs, TestStore, key};
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller};
-use crate::queues::{MAX_POLLERS, PollResult, SWEEP_QUEUES, TaskQueues};
+use crate::queues::{PollResult, TaskQueues};
 use crate::task_index::Subqueue;
+use crate::tuning::{MAX_POLLERS, SWEEP_QUEUES};
 use crate::{EngineShard, ProcessEngine, QueueRate, ReadyTask, TokenBuckets};
 use kvorum_types::codec::keyspace::partitioned_range;
 

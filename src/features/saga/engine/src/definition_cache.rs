@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use tokio::time::{Instant, timeout};
 
+use crate::tuning;
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, FairSemaphore};
 use kvorum_protocol::v1::saga_catalogue_request::What;
@@ -17,14 +17,6 @@ use kvorum_types::{Error, Result};
 
 /// The version number with which a caller asks for the newest version. Real versions start at 1.
 const NEWEST: u32 = 0;
-/// How long the cache keeps the number of a definition's newest version.
-const NEWEST_TTL: Duration = Duration::from_secs(1);
-/// The limits for the definitions that stay in memory although no saga uses them.
-const MAX_CACHED: usize = 4_096;
-const MAX_CACHED_BYTES: usize = 16 * 1024 * 1024;
-/// The number of child definitions that one start looks up. The starts of the children look up further ones.
-const MAX_CHECKED_CHILDREN: usize = 256;
-const READ_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the tasks of a step that workers execute.
 pub fn worker_tasks(step: &StepDefinition) -> impl Iterator<Item = &TaskDefinition> {
@@ -78,7 +70,8 @@ struct DefinitionWeighter;
 
 impl Weighter<DefinitionKey, Arc<Definition>> for DefinitionWeighter {
     fn weight(&self, _: &DefinitionKey, definition: &Arc<Definition>) -> u64 {
-        definition_bytes(definition).max(MAX_CACHED_BYTES / MAX_CACHED) as u64
+        definition_bytes(definition).max(tuning::MAX_CACHED_BYTES / tuning::MAX_CACHED_DEFINITIONS)
+            as u64
     }
 }
 
@@ -96,7 +89,7 @@ struct CachedVersions {
 
 impl Default for CachedVersions {
     fn default() -> Self {
-        let recent = Cache::with_weighter(MAX_CACHED_BYTES as u64, DefinitionWeighter);
+        let recent = Cache::with_weighter(tuning::MAX_CACHED_BYTES as u64, DefinitionWeighter);
         Self {
             shared: HashMap::new(),
             max_shared: 0,
@@ -165,7 +158,7 @@ impl DefinitionCache {
 
         // Another request may read the definition while this one waits for a permit.
         let _permit = timeout(
-            READ_PERMIT_TIMEOUT,
+            tuning::READ_PERMIT_TIMEOUT,
             self.reads.acquire(&CallMemory::current()),
         )
         .await
@@ -254,7 +247,7 @@ impl DefinitionCache {
                     error
                 })?;
             for key in children(&child) {
-                if seen.len() < MAX_CHECKED_CHILDREN && !seen.contains(&key) {
+                if seen.len() < tuning::MAX_CHECKED_CHILDREN && !seen.contains(&key) {
                     seen.insert(key.clone());
                     unchecked.insert(key);
                 }
@@ -271,7 +264,7 @@ impl DefinitionCache {
         let newest = self.newest.lock();
         newest
             .get(name)
-            .filter(|(_, at)| at.elapsed() < NEWEST_TTL)
+            .filter(|(_, at)| at.elapsed() < tuning::NEWEST_TTL)
             .map(|(version, _)| *version)
     }
 }
@@ -279,6 +272,7 @@ impl DefinitionCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tuning::MAX_CACHED_BYTES;
 
     #[test]
     fn large_definitions_are_shared_while_they_are_used_and_then_freed() {

@@ -17,9 +17,6 @@ use kvorum_saga_core::limits;
 use kvorum_saga_core::{Definition, SagaState, open_key};
 use kvorum_types::{Error, ReadAt, Result};
 
-/// The time limit for the work that no request is waiting for.
-pub const TRANSITION_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// If a cron expression never matches, the search for its next time covers thousands of years. So a node runs searches one
 /// at a time, and its engines don't wait for those of clients.
 #[derive(Default)]

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::definition_cache::DefinitionCache;
 use crate::engine::{CronSearches, SagaEngine};
 use crate::reader::SagaReader;
+use crate::tuning::LIMITS_REFRESH_INTERVAL;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_platform::AlignedTimer;
 use kvorum_process_driver::{Driver, EngineHost, QueueRate};
@@ -17,8 +18,6 @@ use kvorum_protocol::v1::saga_catalogue_request::What;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_requests::FeatureContext;
 use kvorum_types::Result;
-
-const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 
 type QueueRates = HashMap<String, QueueRate>;
 
@@ -78,7 +77,7 @@ impl SagaEngines {
     }
 
     pub async fn run(&self, stopping: &CancellationToken) {
-        let mut every = AlignedTimer::new(LIMITS_INTERVAL);
+        let mut every = AlignedTimer::new(LIMITS_REFRESH_INTERVAL);
         let follow_limits = async {
             loop {
                 every.tick().await;

@@ -36,6 +36,7 @@ mod service;
 mod start;
 mod transactions;
 mod transition;
+mod tuning;
 mod wire;
 
 pub use feature::SagaFeature;

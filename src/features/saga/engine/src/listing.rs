@@ -18,6 +18,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::reader::{SagaReader, check_attribute};
+use crate::tuning::{LIST_ROWS, MAX_EXAMINED_BYTES, MAX_EXAMINED_SAGAS, SCHEDULE_ROWS};
 use crate::wire::{open_steps, schedule_to_proto, summary_to_proto};
 use kvorum_definitions::saga::keys::{SAGA_BY_STATUS, SAGA_SCHEDULE};
 use kvorum_protocol::v1;
@@ -28,14 +29,6 @@ use kvorum_saga_core::{
 };
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
-
-const LIST_ROWS: usize = 500;
-/// The maximum number of sagas that are examined for one page of a list, and the maximum size of their states. If few
-/// of them match the filter, the page is short or empty.
-const MAX_EXAMINED: usize = 10_000;
-const MAX_EXAMINED_BYTES: usize = 16 * 1024 * 1024;
-/// The maximum number of schedules in a page. It is small because a schedule can have a large input.
-const SCHEDULE_ROWS: usize = 20;
 
 /// Builds a page of a list.
 struct SagaPageBuilder {
@@ -87,7 +80,7 @@ impl SagaReader<'_> {
         let budget = ListBudget {
             sagas: (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS),
             page_bytes: limits::MAX_PAGE_BYTES,
-            examined: MAX_EXAMINED,
+            examined: MAX_EXAMINED_SAGAS,
             examined_bytes: MAX_EXAMINED_BYTES,
         };
         let mut builder = SagaPageBuilder {

@@ -20,16 +20,18 @@ use futures::future::{BoxFuture, join_all};
 
 use crate::cached::{self, CachedSaga, Payloads, SAGA_ROWS, task_with_number};
 use crate::definition_cache::share_bytes;
-use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::engine::SagaEngine;
 use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
+use crate::tuning::{CACHE_WINDOW_MS, TRANSITION_TIMEOUT};
 use kvorum_definitions::saga::keys::{
     SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row,
     saga_row_range,
 };
+use kvorum_process_driver::tuning::CONCURRENT_DELETIONS;
 use kvorum_process_driver::{
-    CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer,
-    QueueRate, ReadyTask, StoredRows, TaskOffer, WorkMemory,
+    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
+    StoredRows, TaskOffer, WorkMemory,
 };
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
@@ -38,8 +40,6 @@ use kvorum_saga_core::{
 };
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite, codec};
 
-/// A saga without running or ready tasks stays in memory only if its next timer fires within this time.
-const CACHE_WINDOW_MS: u64 = 10_000;
 /// A transition has a stored row in memory this many times: as it was read, decoded, encoded again, and in the log entry.
 const STATE_COPIES: usize = 4;
 

@@ -8,6 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::cached::Payloads;
 use crate::definition_cache::DefinitionCache;
+use crate::tuning::HISTORY_ROWS;
 use crate::wire::{record_to_proto, view_to_proto};
 use kvorum_client::Client;
 use kvorum_definitions::saga::keys::{SAGA_HISTORY, SAGA_PAYLOAD, saga_row_range};
@@ -20,9 +21,6 @@ use kvorum_saga_core::{
     open_key, payload_step,
 };
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp};
-
-/// The maximum number of history rows that are read for a page. Each row can contain several entries.
-const HISTORY_ROWS: usize = 500;
 
 /// Reads sagas from this node's replicas.
 pub struct SagaReader<'a> {

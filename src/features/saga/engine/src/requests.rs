@@ -11,6 +11,7 @@ use crate::engines::SagaEngines;
 use crate::schedule_guard::ScheduleGuard;
 use crate::start::Starter;
 use crate::transactions;
+use crate::tuning::FINAL_READ_TIMEOUT;
 use kvorum_memory::CallMemory;
 use kvorum_platform::task;
 use kvorum_protocol::convert::failure_from_proto;
@@ -27,10 +28,6 @@ use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
 /// The maximum length of the reason in a control request, in characters. Longer reasons are truncated.
 const MAX_REASON: usize = 1_000;
-/// A request that waits for the end of a saga stops waiting this long before its deadline, so that it can
-/// still read the saga's state. If less than two seconds remain until the deadline, only a tenth of the
-/// remaining time is reserved for the read.
-const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Serves a request about sagas.
 ///
@@ -101,7 +98,7 @@ async fn wait_and_read(
     // Stop waiting early enough to read the state before the deadline.
     let now = Instant::now();
     let remaining = deadline.saturating_duration_since(now);
-    let read_time = (remaining / 10).min(READ_TIMEOUT);
+    let read_time = (remaining / 10).min(FINAL_READ_TIMEOUT);
     let until = now + Duration::from_millis(wait.wait_ms).min(remaining - read_time);
     let read_at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
 

@@ -10,10 +10,11 @@
 //! ```
 
 use bytes::Bytes;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
-use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::engine::SagaEngine;
 use crate::schedule_guard::ScheduleGuard;
+use crate::tuning::{SCHEDULE_LOCK_TIMEOUT, TRANSITION_TIMEOUT};
 use crate::wire::{schedule_to_proto, scheduled_start};
 use kvorum_definitions::saga::keys::{SAGA_SCHEDULE, saga_row};
 use kvorum_memory::ComputeLimiter;
@@ -22,8 +23,6 @@ use kvorum_protocol::v1::saga_request::What;
 use kvorum_saga_core::limits;
 use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, check_name};
 use kvorum_types::{Error, ErrorKind, Result};
-
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn key_of(name: &str) -> Bytes {
     saga_row(name, SAGA_SCHEDULE, &[])
@@ -254,8 +253,11 @@ impl SagaEngine {
         // The lock is not needed for correctness, because saving the record fails if it has changed since it was
         // loaded. The lock only avoids such conflicts. Its holder may be starting a saga in an unavailable shard, so
         // continue without the lock after a timeout.
-        let _lock =
-            tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
+        let _lock = tokio::time::timeout(
+            SCHEDULE_LOCK_TIMEOUT,
+            self.driver.lock_record(&key_of(name)),
+        )
+        .await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;
         guard.check(name, loaded.value.as_ref())?;
         let existed = loaded.value.is_some();

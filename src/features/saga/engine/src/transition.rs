@@ -17,8 +17,9 @@
 use tokio::sync::mpsc;
 
 use crate::cached::{CachedSaga, Transition, ready_tasks, task_with_number};
-use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::engine::SagaEngine;
 use crate::reader::{no_saga, read_payloads};
+use crate::tuning::TRANSITION_TIMEOUT;
 use crate::wire::task_to_proto;
 use kvorum_process_driver::{CachedProcess, Freshness, LockedProcess, ProcessChange, TaskOffer};
 use kvorum_protocol::v1;

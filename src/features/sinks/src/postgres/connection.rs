@@ -4,7 +4,6 @@
 //! statements have no names, and settings and locks are local.
 
 use std::pin::Pin;
-use std::time::Duration;
 
 use futures::TryStreamExt;
 use kvorum_client::sink::SinkInfo;
@@ -16,10 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::{RowRefusal, convert, refusal, report, within};
+use crate::tuning::{POSTGRES_REQUEST_TIMEOUT, POSTGRES_TABLE_TIMEOUT};
 
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// The timeout of statements that change or sort a whole table.
-const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Makes a transaction independent of the defaults of the server and the role. The sink has its own timeouts.
 /// `transaction_timeout` exists from PostgreSQL 17 on.
 const SETTINGS: &str = "
@@ -92,7 +89,7 @@ impl Connection {
         }));
         let query = "SELECT concat(current_schema()), current_setting('server_encoding'),
                             current_setting('transaction_read_only')::boolean, pg_is_in_recovery()";
-        let row = within(REQUEST_TIMEOUT, client.query_typed_one(query, &[])).await?;
+        let row = within(POSTGRES_REQUEST_TIMEOUT, client.query_typed_one(query, &[])).await?;
         // Advisory locks belong to the database, and each of its schemas can have a sink with this name.
         let name = format!("{}.{}", get::<String>(&row, 0)?, sink.name);
         Ok(Self {
@@ -106,13 +103,17 @@ impl Connection {
     }
 
     pub async fn run(&self, statements: &str) -> Result<()> {
-        within(REQUEST_TIMEOUT, self.client.batch_execute(statements)).await
+        within(
+            POSTGRES_REQUEST_TIMEOUT,
+            self.client.batch_execute(statements),
+        )
+        .await
     }
 
     pub async fn query(&self, statement: &str, parameters: &[&dyn Parameter]) -> Result<Vec<Row>> {
         let parameters = with_types(parameters);
         within(
-            REQUEST_TIMEOUT,
+            POSTGRES_REQUEST_TIMEOUT,
             self.client.query_typed(statement, &parameters),
         )
         .await
@@ -122,7 +123,7 @@ impl Connection {
     pub async fn execute(&self, statement: &str, parameters: &[&dyn Parameter]) -> Result<u64> {
         let parameters = with_types(parameters);
         within(
-            REQUEST_TIMEOUT,
+            POSTGRES_REQUEST_TIMEOUT,
             self.client.execute_typed(statement, &parameters),
         )
         .await
@@ -142,7 +143,7 @@ impl Connection {
                 Err(error) => refusal(&error).map(Err).ok_or(error),
             }
         };
-        let outcome = within(REQUEST_TIMEOUT, attempt).await?;
+        let outcome = within(POSTGRES_REQUEST_TIMEOUT, attempt).await?;
         let end = match outcome {
             Ok(_) => "RELEASE attempt",
             Err(_) => "ROLLBACK TO attempt; RELEASE attempt",
@@ -155,12 +156,12 @@ impl Connection {
     /// each retry would lock the table again, and fail in the same way.
     pub async fn change_table(&self, statements: &str) -> Result<()> {
         let request = self.client.batch_execute(statements);
-        let problem = match tokio::time::timeout(TABLE_TIMEOUT, request).await {
+        let problem = match tokio::time::timeout(POSTGRES_TABLE_TIMEOUT, request).await {
             Ok(Err(error)) if error.code() == Some(&SqlState::QUERY_CANCELED) => {
                 convert(&error).message
             }
             Ok(result) => return result.map_err(|error| convert(&error)),
-            Err(_) => format!("PostgreSQL has not finished within {TABLE_TIMEOUT:?}"),
+            Err(_) => format!("PostgreSQL has not finished within {POSTGRES_TABLE_TIMEOUT:?}"),
         };
         Err(Error::invalid(format!(
             "{problem}. The table is unchanged. To try again, start the sink again"
@@ -171,7 +172,7 @@ impl Connection {
     pub async fn scan(&self, query: &str) -> Result<Scan> {
         let no_parameters: [(i32, Type); 0] = [];
         let rows = within(
-            TABLE_TIMEOUT,
+            POSTGRES_TABLE_TIMEOUT,
             self.client.query_typed_raw(query, no_parameters),
         )
         .await?;
@@ -180,7 +181,11 @@ impl Connection {
 
     /// Runs a query that may read a whole table, and returns one row with one column.
     pub async fn aggregate<T: FromSqlOwned>(&self, query: &str) -> Result<T> {
-        let row = within(TABLE_TIMEOUT, self.client.query_typed_one(query, &[])).await?;
+        let row = within(
+            POSTGRES_TABLE_TIMEOUT,
+            self.client.query_typed_one(query, &[]),
+        )
+        .await?;
         get(&row, 0)
     }
 
@@ -227,7 +232,7 @@ impl Connection {
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
              {SETTINGS};
              SET LOCAL idle_in_transaction_session_timeout = '{}s'",
-            TABLE_TIMEOUT.as_secs()
+            POSTGRES_TABLE_TIMEOUT.as_secs()
         );
         self.run(&statements).await
     }
@@ -249,7 +254,7 @@ pub struct Scan(Pin<Box<RowStream>>);
 
 impl Scan {
     pub async fn next_row(&mut self) -> Result<Option<Row>> {
-        within(TABLE_TIMEOUT, self.0.try_next()).await
+        within(POSTGRES_TABLE_TIMEOUT, self.0.try_next()).await
     }
 }
 

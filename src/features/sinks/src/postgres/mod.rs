@@ -30,15 +30,13 @@ use kvorum_client::sink::{
 };
 use kvorum_types::{Result, limits};
 
+use crate::tuning::POSTGRES_BATCH_EVENTS;
 use crate::{Options, errors};
 use connection::{Connection, get};
 use layout::Layout;
 pub use layout::{Column, Table};
 pub use server::has_keywords;
 use server::{Purpose, Server};
-
-/// Large batches spread the cost of a commit.
-const BATCH_EVENTS: usize = 16_384;
 
 pub struct Postgres {
     server: Server,
@@ -91,7 +89,7 @@ impl Target for Postgres {
 
     fn options(&self) -> TargetOptions {
         TargetOptions {
-            batch_events: BATCH_EVENTS,
+            batch_events: POSTGRES_BATCH_EVENTS,
             ..TargetOptions::default()
         }
     }

@@ -18,14 +18,12 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tuning::{MAX_GARBAGE_SAMPLES, MIN_GARBAGE_BYTES};
 use kvorum_rows::engine::Family;
 use kvorum_rows::{expiry_queue, mvcc, shard_history};
-use kvorum_shard::{GarbageTotals, PART_BYTES, ShardState};
+use kvorum_shard::tuning::PART_BYTES;
+use kvorum_shard::{GarbageTotals, ShardState};
 use kvorum_types::{KeyRange, Timestamp};
-
-/// Less garbage is never worth a compaction.
-pub const MIN_GARBAGE_BYTES: u64 = 1 << 20;
-const MAX_SAMPLES: usize = 32;
 
 /// Returns the next safe point of an idle shard, or `None` if it should not move yet.
 ///
@@ -238,7 +236,7 @@ impl GarbageTracker {
             self.expired = sample;
         }
 
-        if self.samples.len() > MAX_SAMPLES {
+        if self.samples.len() > MAX_GARBAGE_SAMPLES {
             self.remove_closest_sample();
         }
     }
@@ -249,7 +247,7 @@ impl GarbageTracker {
         let samples = &mut self.samples;
         let gap =
             |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
-        if let Some(closest) = (1..MAX_SAMPLES).min_by_key(gap) {
+        if let Some(closest) = (1..MAX_GARBAGE_SAMPLES).min_by_key(gap) {
             samples.remove(closest);
         }
     }

@@ -35,7 +35,7 @@ fn compactions(is_complete: bool, load: impl Fn(u64) -> (u64, u64)) -> Vec<u64> 
             tracker.record(is_complete);
             rounds.push(round);
         }
-        assert!(tracker.samples.len() <= MAX_SAMPLES);
+        assert!(tracker.samples.len() <= MAX_GARBAGE_SAMPLES);
     }
     rounds
 }

@@ -3,7 +3,8 @@
 
 use proptest::prelude::*;
 
-use crate::{MAX_JUMP_MS, Oracle, PhysicalClock, PhysicalMs};
+use crate::tuning::MAX_CLOCK_JUMP_MS;
+use crate::{Oracle, PhysicalClock, PhysicalMs};
 use kvorum_types::Timestamp;
 
 #[derive(Clone, Debug)]
@@ -123,8 +124,8 @@ proptest! {
             let now = clock.read(Timestamp::UNIX_OFFSET_MS + wall, mono).now.0;
             prop_assert!(now >= start.0 + (mono - start.1), "the clock is not behind monotonic time");
             let expected = (last.0 + (mono - last.1)).max(start.0 + (mono - start.1));
-            prop_assert!(now <= expected + MAX_JUMP_MS, "large jumps are ignored");
-            prop_assert!(wall > expected + MAX_JUMP_MS || now >= wall, "small jumps are accepted");
+            prop_assert!(now <= expected + MAX_CLOCK_JUMP_MS, "large jumps are ignored");
+            prop_assert!(wall > expected + MAX_CLOCK_JUMP_MS || now >= wall, "small jumps are accepted");
             last = (now, mono);
         }
     }

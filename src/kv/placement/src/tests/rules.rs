@@ -1,9 +1,10 @@
 //! Examples for each rule. `notation.rs` defines the notation.
 
 use super::notation::{check, cluster, decisions, decisions_with};
+use crate::tuning::{MAX_SPLITS, MAX_TRANSFERS};
 use crate::{
-    ClusterView, FailedChange, MAX_SPLITS, MAX_TRANSFERS, OperatorState, PlacementAction,
-    PlacementNode, PlacementPolicy, PlacementShard, check_decommission, plan,
+    ClusterView, FailedChange, OperatorState, PlacementAction, PlacementNode, PlacementPolicy,
+    PlacementShard, check_decommission, plan,
 };
 use kvorum_types::ShardId;
 use kvorum_types::codec;

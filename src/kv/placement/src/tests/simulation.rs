@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::tuning::MAX_TRANSFERS;
 use crate::{
-    ClusterView, MAX_TRANSFERS, OperatorState, PlacementAction, PlacementDecision, PlacementNode,
-    PlacementPolicy, PlacementShard, plan,
+    ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementNode, PlacementPolicy,
+    PlacementShard, plan,
 };
 use kvorum_types::{NodeId, ShardId};
 

@@ -17,7 +17,8 @@ use bytes::Bytes;
 use super::lock::{self, Access};
 use super::lock_row::{LockKind, StoredLock};
 use super::record;
-use crate::context::{CommandContext, DELETION_STEP_BYTES};
+use crate::context::CommandContext;
+use crate::tuning::DELETION_STEP_BYTES;
 use kvorum_rows::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
     AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp,

@@ -5,15 +5,11 @@
 
 use bytes::Bytes;
 
+use crate::tuning::SEARCH_ERROR_DIVISOR;
 use kvorum_types::{KeyRange, limits};
 
 /// Returns the approximate size of a range of internal keys on disk. It is never called with an empty range.
 pub type SizeEstimator<'a> = &'a dyn Fn(&KeyRange) -> u64;
-
-/// The size of the parts in which background tasks read or rewrite a shard.
-pub const PART_BYTES: u64 = 256 << 20;
-/// A search ends when its error is at most the offset divided by this number.
-const ERROR_DIVISOR: u64 = 256;
 
 /// Divides `range` into adjacent parts of about `part_bytes`, which must not be 0. The last part can be smaller.
 pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> Vec<KeyRange> {
@@ -27,7 +23,7 @@ pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> 
         let end = search(
             range,
             number * part_bytes,
-            part_bytes / ERROR_DIVISOR,
+            part_bytes / SEARCH_ERROR_DIVISOR,
             estimate,
         );
         if end > start && range.contains(&end) {
@@ -45,7 +41,12 @@ pub(super) fn key_at_offset(
     offset_bytes: u64,
     estimate: SizeEstimator<'_>,
 ) -> Bytes {
-    search(range, offset_bytes, offset_bytes / ERROR_DIVISOR, estimate)
+    search(
+        range,
+        offset_bytes,
+        offset_bytes / SEARCH_ERROR_DIVISOR,
+        estimate,
+    )
 }
 
 /// Builds the key at `offset_bytes` byte by byte, until the keys with this prefix have at most `error_bytes`.

@@ -4,15 +4,10 @@
 //! multiplied by the ratio between the range's space on disk and theirs. So compression has no effect, if it is uniform.
 
 use super::parts::SizeEstimator;
+use crate::tuning::{MAX_SAMPLE_ROWS, SAMPLE_DISK_BYTES, SAMPLE_STEP_ROWS};
 use kvorum_rows::engine::{Family, View};
 use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::{Direction, KeyRange, Result, key_after};
-
-/// The space on disk is looked up after each of these numbers of rows.
-const STEP_ROWS: u64 = 2048;
-/// The engine measures files in pages, so a smaller sample would have a large error.
-const SAMPLE_DISK_BYTES: u64 = 256 * 1024;
-const MAX_SAMPLE_ROWS: u64 = 32 * STEP_ROWS;
 
 /// The size of the keys in a range that currently have a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,7 +36,7 @@ pub fn estimate_size(
             size.keys += 1;
             size.size_bytes += (key.len() - 1 + version.value_bytes()) as u64;
         }
-        if !read_rows.is_multiple_of(STEP_ROWS) {
+        if !read_rows.is_multiple_of(SAMPLE_STEP_ROWS) {
             continue;
         }
 

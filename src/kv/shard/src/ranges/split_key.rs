@@ -19,6 +19,7 @@ use bytes::Bytes;
 use itertools::Itertools;
 
 use super::parts::{SizeEstimator, key_at_offset};
+use crate::tuning;
 use kvorum_rows::engine::{Family, View};
 use kvorum_rows::mvcc::VersionSummary;
 use kvorum_types::codec::keyspace;
@@ -31,18 +32,8 @@ const GROUPINGS: [Grouping; 4] = [
     Grouping::Depth(3),
     Grouping::Minimal,
 ];
-/// A range up to this size on disk is measured by reading it, because estimates lack the most recent writes.
-const MAX_READ_BYTES: u64 = 16 << 20;
-/// To keep a group together, the smaller part may differ from its intended size by this percentage.
-const MAX_DEVIATION_PERCENT: u64 = 60;
-/// A split for load must leave each shard at most this percentage of the work.
-const MAX_WORK_PERCENT: usize = 80;
 /// A request that crosses the split key becomes two steps in each shard: a prepare, and the release of its locks.
 const CROSSING_WORK: usize = 2;
-
-/// A split for load may divide at most this percentage of the requests. Each of them then costs about four times as much,
-/// and most of this work falls on all replicas, not only on the two leaders.
-pub const MAX_CROSSING_PERCENT: u64 = 5;
 
 /// Which keys a split keeps together.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +61,7 @@ pub fn split_key_for_size(
     };
 
     // Find the key at the intended offset.
-    let is_large = estimate(range) > MAX_READ_BYTES;
+    let is_large = estimate(range) > tuning::MAX_MEASURED_BYTES;
     let estimate = if is_large { Some(estimate) } else { None };
     let rows = MeasuredRows {
         view,
@@ -85,7 +76,7 @@ pub fn split_key_for_size(
 
     // Move to the nearest boundary of a group. If that is too far away, try smaller groups.
     let tolerance_bytes =
-        offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
+        offset_bytes.min(total_bytes - offset_bytes) * tuning::MAX_DEVIATION_PERCENT / 100;
     for grouping in GROUPINGS {
         let key_in_next_group = match group(&key, grouping).end {
             Some(end) => rows.key_from(end)?,
@@ -254,7 +245,7 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
         let left = ends.partition_point(|end| end <= at);
         let right = starts.len() - starts.partition_point(|start| start < at);
         let crossing = starts.len() - left - right;
-        let divides_few = crossing * 100 <= starts.len() * MAX_CROSSING_PERCENT as usize;
+        let divides_few = crossing * 100 <= starts.len() * tuning::MAX_CROSSING_PERCENT as usize;
         divides_few.then(|| left.max(right) + CROSSING_WORK * crossing)
     };
     for grouping in GROUPINGS {
@@ -265,7 +256,7 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
             .filter_map(|at| Some((remaining_work(&at)?, at)))
             .min();
         if let Some((work, at)) = best
-            && work * 100 <= starts.len() * MAX_WORK_PERCENT
+            && work * 100 <= starts.len() * tuning::MAX_WORK_PERCENT
         {
             return Some(at);
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::{execute_one, new_state};
-use crate::count::MAX_SCANNED_KEYS;
+use crate::tuning::MAX_COUNTED_KEYS;
 use crate::{
     CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, ShardState, TxnVisibility,
 };
@@ -164,7 +164,7 @@ fn a_page_scans_a_limited_number_of_keys() {
     let engine = MemoryEngine::new();
     let view = engine.view();
     let mut shard = CountedShard::new(view.as_ref());
-    for number in 0..MAX_SCANNED_KEYS + 10 {
+    for number in 0..MAX_COUNTED_KEYS + 10 {
         let put = Operation::Put {
             key: format!("m{number}").into(),
             value: "v".into(),
@@ -180,7 +180,7 @@ fn a_page_scans_a_limited_number_of_keys() {
     }
 
     let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);
-    assert_eq!(first.keys, MAX_SCANNED_KEYS as u64);
+    assert_eq!(first.keys, MAX_COUNTED_KEYS as u64);
     let rest = shard.count(
         &KeyRange::new(first.next.expect("a second page"), None),
         shard.now,

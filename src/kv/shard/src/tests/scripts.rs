@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use goldenscript::{ArgumentConsumer, Command as Line, Context, Runner};
 
 use super::*;
+use crate::tuning::MAX_EXAMINED_ROWS;
 use crate::{self as shard, PageRequest, ResolvedTxns, ScanPage, page::scan_page_examining};
 use kvorum_rows::engine::{Family, Overlay, WriteBatch};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
@@ -116,7 +117,7 @@ impl ShardScript {
             with_expired: false,
             is_bulk: false,
         };
-        let examine = testing::optional(args, "examine")?.unwrap_or(shard::MAX_EXAMINED_ROWS);
+        let examine = testing::optional(args, "examine")?.unwrap_or(MAX_EXAMINED_ROWS);
         let all = testing::optional(args, "all")?.unwrap_or(false);
         request.range = testing::key_range(args);
         let mut out = String::new();

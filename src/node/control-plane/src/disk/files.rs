@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use kvorum_disk_policy::{DiskUsage, START_PROBE_BYTES};
+use crate::tuning::RESERVE_STEP_BYTES;
+use kvorum_disk_policy::DiskUsage;
+use kvorum_disk_policy::tuning::START_PROBE_BYTES;
 use kvorum_platform::fs::{FileHandle, OpenMode, file_system};
 use kvorum_types::{Error, Result};
 
 const RESERVE_FILE: &str = "reserve";
-/// Without `fallocate`, the reserve grows in steps of this size, so that the measurements of the disk continue.
-const RESERVE_STEP_BYTES: u64 = 4 << 20;
 /// A node starts only if it can write this file.
 const PROBE_FILE: &str = "probe";
 

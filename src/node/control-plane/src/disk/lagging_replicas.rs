@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use kvorum_disk_policy::reclaim::{ReplicaCounts, STALL_TIME};
+use kvorum_disk_policy::reclaim::ReplicaCounts;
+use kvorum_disk_policy::tuning::STALL_TIME;
 use kvorum_member::Member;
 use kvorum_multiraft::Group;
 use kvorum_types::{NodeId, ShardId};

@@ -3,21 +3,20 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::files;
+use crate::tuning::{DISK_REPORT_TIMEOUT, RESERVE_RETRY_PAUSE};
 use kvorum_context::NodeContext;
 use kvorum_context::config::NodeConfig;
 use kvorum_context::disk_space::{CALL, DiskSpace};
+use kvorum_disk_policy::DiskUsage;
 use kvorum_disk_policy::budget::BudgetLimits;
+use kvorum_disk_policy::tuning::NEAR_INTERVAL;
 use kvorum_disk_policy::writes::{FullDisk, is_report_due};
-use kvorum_disk_policy::{DiskUsage, NEAR_INTERVAL};
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::EngineActivity;
-
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-const RESERVE_RETRY: Duration = Duration::from_secs(30);
 
 pub struct DiskMonitor {
     context: Weak<NodeContext>,
@@ -122,7 +121,7 @@ impl DiskMonitor {
         let data_dir = self.data_dir.clone();
         let resized = task::spawn_blocking(move || files::resize_reserve(&data_dir, size_bytes));
         if let Ok(Err(error)) = resized.await {
-            let retry_at = Instant::now() + RESERVE_RETRY;
+            let retry_at = Instant::now() + RESERVE_RETRY_PAUSE;
             self.failed_resize = Some(FailedResize {
                 size_bytes,
                 retry_at,
@@ -147,7 +146,7 @@ impl DiskMonitor {
             let multiraft = context.multiraft().clone();
             task::spawn(async move {
                 if let Err(error) = CALL
-                    .send(&multiraft, peer.id, &(own, disk), REPORT_TIMEOUT)
+                    .send(&multiraft, peer.id, &(own, disk), DISK_REPORT_TIMEOUT)
                     .await
                 {
                     tracing::debug!(node = %peer.id, %error, "can't report the state of the disk");

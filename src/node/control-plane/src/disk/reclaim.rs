@@ -3,11 +3,13 @@
 use std::sync::{Arc, Weak};
 
 use futures::StreamExt;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::lagging_replicas::LaggingReplicas;
 use crate::maintenance::compaction::Compactor;
-use kvorum_disk_policy::reclaim::{self, FOLLOW_UP, GRACE, PAUSE, ReplicaSet, Sweep, Urgency};
+use crate::tuning::{CONCURRENT_RECLAIM_CALLS, RECLAIM_CALL_TIMEOUT};
+use kvorum_disk_policy::reclaim::{self, ReplicaSet, Sweep, Urgency};
+use kvorum_disk_policy::tuning::{RECLAIM_FOLLOW_UP, RECLAIM_GRACE, RECLAIM_PAUSE};
 use kvorum_disk_policy::writes::is_majority;
 use kvorum_disk_policy::{DiskUsage, LocalDisk};
 use kvorum_member::Member;
@@ -22,9 +24,6 @@ use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 pub const CALL: PeerCall<DiscardRequest, u64> = PeerCall::new(CallKind::DiscardVersions);
 
 kvorum_replica::peer_calls!(CALL);
-
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const CONCURRENT_CALLS: usize = 32;
 
 /// The request of [`CALL`].
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -45,7 +44,7 @@ pub async fn answer(member: Arc<Member>, request: DiscardRequest) -> Result<u64>
         is_urgent: true,
     };
     replica
-        .execute(id, &advance, Instant::now() + CALL_TIMEOUT)
+        .execute(id, &advance, Instant::now() + RECLAIM_CALL_TIMEOUT)
         .await?;
     Ok(replica.group().replica().applied().index())
 }
@@ -86,7 +85,7 @@ pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
             disk.is_left_behind = is_left_behind;
             disk.reset_baseline();
         });
-        sleep(PAUSE).await;
+        sleep(RECLAIM_PAUSE).await;
         if !reclaimer.urgency(member.disk.own()).may_sweep() {
             reclaimer.sweep = Sweep::default();
             reclaimer.lagging.forget_counts();
@@ -108,7 +107,7 @@ struct DiskReclaimer {
     lagging: LaggingReplicas,
     /// See [`LocalDisk::is_left_behind`]. This is the result of the last round.
     is_left_behind: bool,
-    /// See [`FOLLOW_UP`].
+    /// See [`RECLAIM_FOLLOW_UP`].
     follow_up_until: Instant,
 }
 
@@ -151,7 +150,7 @@ impl DiskReclaimer {
 
         // Let readers finish with the old versions. Then decide again, because the first decision may have been too eager:
         // a node that has just started doesn't know yet which other nodes have space, and so finds no majority with space.
-        sleep(GRACE).await;
+        sleep(RECLAIM_GRACE).await;
         shrink_log(member).await?;
         self.retain_expendable(member, usage, &ranges, &mut histories)
             .await?;
@@ -161,7 +160,7 @@ impl DiskReclaimer {
 
         // Discard the history, unless the disk has enough space by now.
         if self.urgency(member.disk.own()).begins_follow_up() {
-            self.follow_up_until = Instant::now() + FOLLOW_UP;
+            self.follow_up_until = Instant::now() + RECLAIM_FOLLOW_UP;
         }
         if self.usage_if_short(member).is_some() {
             self.discard(member, histories).await?;
@@ -271,7 +270,7 @@ impl DiskReclaimer {
             .map(|history| ask_leader(member, &history.group, history.versions.newest))
             .collect();
         let results: Vec<_> = futures::stream::iter(calls)
-            .buffer_unordered(CONCURRENT_CALLS)
+            .buffer_unordered(CONCURRENT_RECLAIM_CALLS)
             .collect()
             .await;
 
@@ -371,9 +370,10 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
         .unwrap_or(member.record.id);
     let request = DiscardRequest { shard, through };
     let index = CALL
-        .send(member.multiraft(), leader, &request, CALL_TIMEOUT)
+        .send(member.multiraft(), leader, &request, RECLAIM_CALL_TIMEOUT)
         .await?;
-    let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
+    let applied =
+        tokio::time::timeout(RECLAIM_CALL_TIMEOUT, group.replica().wait_applied(index)).await;
     if applied.is_err() {
         tracing::warn!(%shard, "can't discard old versions, because this node's replica is behind its leader");
     }

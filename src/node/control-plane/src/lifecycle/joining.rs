@@ -12,12 +12,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
 use super::NodeLifecycle;
 use crate::identity::{self, Identity, Membership};
 use crate::membership::bootstrap::{self, BootstrapPlan, NodeAssignment};
+use crate::tuning::{FIRST_JOIN_TIMEOUT, INIT_ELECTION_TIMEOUT};
 use crate::{peer_client, placement};
 use kvorum_multiraft as raft;
 use kvorum_pacing::Backoff;
@@ -27,11 +28,6 @@ use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_replica::peer_call::Protobuf;
 use kvorum_rows::engine::{Durability, Family, WriteBatch};
 use kvorum_types::{ClusterVersion, Error, ErrorKind, KeyRange, NodeId, Result};
-
-/// How long `init` waits for the new shards to elect their leaders.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a start waits for the first attempt to join. After a later refusal, the running node stops.
-const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of trying one `join` address.
 enum JoinOutcome {
@@ -93,7 +89,7 @@ impl NodeLifecycle {
     /// Stores the settings of the placement driver, as soon as the system shard has a leader.
     async fn store_settings(&self, init: &v1::InitRequest) -> Result<()> {
         let member = self.member()?;
-        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let deadline = Instant::now() + INIT_ELECTION_TIMEOUT;
         // In the request, 0 selects the default.
         let replicas = if init.replicas == 0 {
             None
@@ -123,7 +119,7 @@ impl NodeLifecycle {
 
     async fn wait_for_leaders(&self) -> Result<()> {
         let member = self.member()?;
-        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let deadline = Instant::now() + INIT_ELECTION_TIMEOUT;
         for group in member.multiraft().groups() {
             let mut leadership = group.watch_leadership();
             let elected =
@@ -133,7 +129,7 @@ impl NodeLifecycle {
                 return Err(Error::unavailable(format!(
                     "the cluster is bootstrapped, but shard {} has no leader after {} s: see `kvorum status`",
                     group.id(),
-                    ELECTION_TIMEOUT.as_secs()
+                    INIT_ELECTION_TIMEOUT.as_secs()
                 )));
             }
         }
@@ -237,9 +233,7 @@ impl NodeLifecycle {
     /// `Invalid` if the cluster accepts no nodes. `Unavailable` if a write to the store has failed.
     pub async fn check_first_join_attempt(&self) -> Result<()> {
         let ended = self.first_join_attempt.cancelled();
-        tokio::time::timeout(FIRST_ATTEMPT_TIMEOUT, ended)
-            .await
-            .ok();
+        tokio::time::timeout(FIRST_JOIN_TIMEOUT, ended).await.ok();
         self.join_failure.get().cloned().map_or(Ok(()), Err)
     }
 

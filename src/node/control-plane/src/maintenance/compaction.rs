@@ -22,13 +22,15 @@ use tokio::sync::Mutex;
 use crate::store;
 use kvorum_context::disk_space::DiskSpace;
 use kvorum_disk_policy::DiskLevel;
-use kvorum_disk_policy::garbage::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
+use kvorum_disk_policy::garbage::{self, GarbageTracker, ReclaimableSpace};
+use kvorum_disk_policy::tuning::MIN_GARBAGE_BYTES;
 use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft, keys};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_rows::mvcc::{self, GcWatermarks};
 use kvorum_rows::shard_history;
+use kvorum_shard::tuning::PART_BYTES;
 use kvorum_shard::{self as shard, ShardState};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
@@ -394,9 +396,9 @@ async fn shrink_expired_log(multiraft: &Arc<MultiRaft>) -> Result<()> {
     Ok(())
 }
 
-/// Divides a range into parts of about `shard::PART_BYTES`.
+/// Divides a range into parts of about `PART_BYTES`.
 fn parts(engine: &dyn Engine, range: &KeyRange) -> Vec<KeyRange> {
-    shard::parts(range, shard::PART_BYTES, &|keys| {
+    shard::parts(range, PART_BYTES, &|keys| {
         mvcc::approximate_bytes(engine, keys)
     })
 }

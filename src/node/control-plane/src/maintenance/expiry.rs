@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::gc::estimated_now;
+use crate::tuning;
 use kvorum_member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
@@ -24,23 +25,9 @@ use kvorum_rows::engine::SharedEngine;
 use kvorum_rows::expiry_queue;
 use kvorum_types::{Error, Operation, Outcome, Refusal, RequestId, Result, ShardId};
 
-const TICK: Duration = Duration::from_secs(1);
-/// Sweeps overlap by this time, because a row is applied after its commit timestamp.
-const OVERLAP_MS: u64 = 1_000;
-const COMPLETE_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause after a sweep is this multiple of the time for its reads. The queue also has the rows of shards that other
-/// nodes lead, and each sweep reads them again until they are deleted. The pause limits the cost of such a backlog. For the
-/// interval between complete sweeps, the factor is applied twice.
-const PAUSE_FACTOR: u32 = 10;
-/// If a key is this late, its shard may have lost its leader while it was hibernating.
-const WAKE_AFTER_MS: u64 = 3_000;
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a sweep waits for locked keys in a shard. The keys of other shards wait meanwhile.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(750);
-
 /// Sweeps the queue once per tick, until the member is dropped.
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
-    let mut timer = AlignedTimer::new(TICK);
+    let mut timer = AlignedTimer::new(tuning::EXPIRY_TICK);
     let mut from_unix_ms = 0;
     let mut complete_at = Instant::now();
     loop {
@@ -63,10 +50,11 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
         drop(member);
 
         // The longer the reads have taken, the later the next sweep of the same kind begins.
-        let pause = sweep.read_time * PAUSE_FACTOR;
+        let pause = sweep.read_time * tuning::EXPIRY_PAUSE_FACTOR;
         if is_complete {
-            complete_at = Instant::now() + COMPLETE_SWEEP_INTERVAL.max(pause * PAUSE_FACTOR);
-        } else if pause > TICK {
+            complete_at = Instant::now()
+                + tuning::COMPLETE_SWEEP_INTERVAL.max(pause * tuning::EXPIRY_PAUSE_FACTOR);
+        } else if pause > tuning::EXPIRY_TICK {
             sleep(pause).await;
         }
     }
@@ -91,9 +79,9 @@ struct Sweep {
 
 impl Sweep {
     /// Returns the due time at which the next sweep begins. That is the oldest row that this sweep has seen, because its
-    /// key may not have been deleted, but at least [`OVERLAP_MS`] before the end of this sweep.
+    /// key may not have been deleted, but at least `EXPIRY_OVERLAP_MS` before the end of this sweep.
     fn next_start_unix_ms(&self) -> u64 {
-        let latest_unix_ms = self.now_unix_ms - OVERLAP_MS;
+        let latest_unix_ms = self.now_unix_ms - tuning::EXPIRY_OVERLAP_MS;
         self.oldest_unix_ms.unwrap_or(u64::MAX).min(latest_unix_ms)
     }
 
@@ -171,7 +159,7 @@ impl Sweep {
                 // This is the shard's oldest key in `due`.
                 Entry::Vacant(entry) => {
                     let late_ms = self.now_unix_ms - due_unix_ms;
-                    if late_ms >= WAKE_AFTER_MS {
+                    if late_ms >= tuning::EXPIRY_WAKE_AFTER_MS {
                         replica.group().mark_used();
                     }
                     let keys = vec![key];
@@ -191,7 +179,7 @@ async fn delete(
     mut keys: Vec<Bytes>,
 ) -> Result<()> {
     keys.sort_unstable();
-    let lock_deadline = Instant::now() + LOCK_TIMEOUT;
+    let lock_deadline = Instant::now() + tuning::EXPIRY_LOCK_TIMEOUT;
     let mut remaining = keys.len() as u64;
     // Each command names all keys. If the shard can delete some of them, it skips the locked ones, so the command is
     // repeated. If only locked keys remain, the command waits for them until `lock_deadline`. The loop ends when all keys
@@ -208,7 +196,7 @@ async fn delete(
         };
         let deadlines = LockDeadlines {
             lock: lock_deadline,
-            command: Instant::now() + COMMAND_TIMEOUT,
+            command: Instant::now() + tuning::EXPIRY_COMMAND_TIMEOUT,
         };
         let executed = replica.execute_unlocked(id, &operation, None, deadlines);
         let outcome = match executed.await {

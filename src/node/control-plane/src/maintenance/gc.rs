@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
 use super::protected_history::{self, ProtectionsView};
+use crate::tuning::{GC_ADVANCE_TIMEOUT, MAX_GC_INTERVAL, MIN_GC_INTERVAL};
 use kvorum_context::config::ChangelogRetention;
 use kvorum_disk_policy::garbage;
 use kvorum_member::Member;
@@ -35,13 +36,6 @@ use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_shard::{self as shard, ShardState};
 use kvorum_types::{Operation, RequestId, Result, ShardId, Timestamp, limits};
-
-/// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
-/// Each advance of a shard's safe point is written to the Raft log. So a shard advances it at most once per
-/// interval, unless the changelog is too large.
-const MAX_INTERVAL: Duration = Duration::from_secs(30);
-const MIN_INTERVAL: Duration = Duration::from_millis(250);
-const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs garbage collection until the node stops.
 pub async fn run(
@@ -214,7 +208,7 @@ async fn advance(replica: &Replica, limits: HistoryLimits, now: Timestamp) -> Re
         truncated: limits.truncated,
         is_urgent: false,
     };
-    let deadline = Instant::now() + ADVANCE_TIMEOUT;
+    let deadline = Instant::now() + GC_ADVANCE_TIMEOUT;
     replica.execute(id, &operation, deadline).await?;
     Ok(())
 }
@@ -287,7 +281,7 @@ pub(crate) fn estimated_now(member: &Member) -> Timestamp {
 
 /// Returns the time between two passes.
 pub fn gc_interval(changelog: ChangelogRetention) -> Duration {
-    MAX_INTERVAL.min(changelog.time / 4).max(MIN_INTERVAL)
+    MAX_GC_INTERVAL.min(changelog.time / 4).max(MIN_GC_INTERVAL)
 }
 
 fn as_ms(time: Duration) -> u64 {

@@ -19,12 +19,12 @@ use futures::future::join_all;
 use rand::seq::IndexedRandom;
 
 use super::standalone;
+use crate::tuning::ADDRESS_SEARCH_BACKOFF;
 use crate::{identity, peer_client};
 use kvorum_context::config::NodeConfig;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::Member;
 use kvorum_multiraft::{AddressBook, DuplicateNode, MultiRaft};
-use kvorum_pacing::Backoff;
 use kvorum_platform::fs::file_system;
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1::{Peer, ProbeReply, ProbeRequest};
@@ -35,8 +35,6 @@ use kvorum_types::{Error, NodeId, NodeRecord, Result};
 /// Marks a data directory as a copy. Without it, a supervisor that keeps restarting the copy would succeed as soon as
 /// the original is down.
 const COPY_FILE: &str = "copy.json";
-/// A search asks many nodes, and continues as long as a member is down.
-const SEARCH_BACKOFF: Backoff = Backoff::from_millis(1000, 4000);
 
 /// Checks and stores the address of a member. Call this before its replicas are started.
 ///
@@ -212,7 +210,7 @@ pub fn problem(multiraft: &MultiRaft) -> Option<Problem> {
 
 /// Searches for the members to which this node has no connection.
 pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member>) {
-    let mut backoff = SEARCH_BACKOFF;
+    let mut backoff = ADDRESS_SEARCH_BACKOFF;
     loop {
         backoff.wait().await;
         let Some(member) = member.upgrade() else {

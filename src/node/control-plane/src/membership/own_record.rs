@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
+use crate::tuning::OWN_RECORD_INTERVAL;
 use kvorum_context::cluster_map;
 use kvorum_context::leader_tasks::next_tick;
 use kvorum_member::Member;
@@ -18,15 +18,13 @@ use kvorum_types::{
     Expect, Expiry, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp,
 };
 
-const INTERVAL: Duration = Duration::from_secs(1);
-
 /// Updates the registry and the catalogue until the node stops.
 pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut registered = false;
     let mut catalogue = KnownCatalogue::default();
     let mut checked_version = None;
     let mut scan = GroupScan::default();
-    let mut tick = AlignedTimer::new(INTERVAL);
+    let mut tick = AlignedTimer::new(OWN_RECORD_INTERVAL);
     while let Some(member) = next_tick(&mut tick, &member, &stopping).await {
         if !registered {
             match put_node(&member, &member.record).await {

@@ -17,11 +17,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::standalone;
+use crate::tuning::{MARK_LOST_ATTEMPTS, REBUILD_CHECK_INTERVAL};
 use crate::{identity, leadership_transfer, peer_client, placement, replica_problems, store};
 use kvorum_context::config::NodeConfig;
 use kvorum_health::{Problem, ProblemKind};
@@ -40,9 +40,6 @@ const FILE_NAME: &str = "rebuild.json";
 /// Marks a forked node outside of its store, which may become unreadable later.
 const FORK_FILE_NAME: &str = "forked.json";
 const OLD_DATA: &str = "damaged";
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a node that can't start asks to be marked as lost. The other nodes may first have to elect leaders.
-const ATTEMPTS_AT_START: usize = 10;
 
 /// The contents of `rebuild.json`.
 #[derive(Serialize, Deserialize)]
@@ -235,7 +232,7 @@ fn report_unfinished(record: &RebuildRecord) -> Problem {
 /// Carries out steps 1, 2 and 4 when they are due. Returns only when the node has to stop.
 pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member>) -> Error {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(REBUILD_CHECK_INTERVAL).await;
 
         // Step 4, for an earlier rebuild.
         if member.rebuild.lock().unfinished.is_some() {
@@ -297,7 +294,7 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
             tracing::warn!("not joining again, because {obstacle}");
             reported = Some(obstacle);
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(REBUILD_CHECK_INTERVAL).await;
     }
 
     let old_id = member.record.id;
@@ -372,7 +369,7 @@ async fn starts_after_removal_began(member: &Member) -> bool {
                 tracing::debug!(%error, "can't check whether this node is leaving; retrying")
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(REBUILD_CHECK_INTERVAL).await;
     }
     true
 }
@@ -410,7 +407,7 @@ pub async fn after_failed_start(
         is_quarantined: true,
     };
     let mut obstacle = String::new();
-    for _ in 0..ATTEMPTS_AT_START {
+    for _ in 0..MARK_LOST_ATTEMPTS {
         let begun = begin(
             connector,
             &config.data_dir,
@@ -426,7 +423,7 @@ pub async fn after_failed_start(
         if refusal.kind == ErrorKind::Denied {
             break;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(REBUILD_CHECK_INTERVAL).await;
     }
 
     let message = format!(

@@ -1,11 +1,11 @@
 //! The registration of nodes that join a running cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::own_record::put_node;
 use super::standalone;
 use crate::peer_client;
+use crate::tuning::PASS_ON_TIMEOUT;
 use kvorum_context::cluster_map;
 use kvorum_context::config::NodeConfig;
 use kvorum_member::Member;
@@ -18,9 +18,6 @@ use kvorum_types::{
     ClusterVersion, Error, ErrorKind, Expect, Expiry, NodeId, NodeRecord, Operation, Outcome,
     Result, ShardId, StoreId,
 };
-
-/// The time limit for each node to which a request is passed on.
-const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds a node to the cluster and assigns its ID. A node that repeats the request gets the same ID again.
 ///

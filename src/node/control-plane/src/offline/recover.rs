@@ -22,10 +22,12 @@ use super::directory::store_options;
 use super::survivors::SurvivingData;
 use crate::identity::{self, Identity, Membership};
 use crate::placement::PlacementRecord;
+use crate::tuning::RECOVERY_BATCH_BYTES;
 use kvorum_definitions::records;
 use kvorum_member::measurements::now_unix_ms;
 use kvorum_multiraft::{DiskSegments, SegmentLog};
-use kvorum_oracle::{CEILING_AHEAD_MS, PhysicalMs};
+use kvorum_oracle::PhysicalMs;
+use kvorum_oracle::tuning::CEILING_AHEAD_MS;
 use kvorum_requests::consumers;
 use kvorum_rocksdb::RocksEngine;
 use kvorum_rows::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
@@ -40,7 +42,6 @@ use kvorum_types::{
 const NODE: NodeId = NodeId(1);
 /// This file exists while a recovery is incomplete. It shows that another recovery may replace the directory's contents.
 const UNFINISHED: &str = "recovery.unfinished";
-const BATCH_BYTES: usize = 1 << 20;
 
 impl SurvivingData {
     /// Checks that a recovery may write to `target`.
@@ -143,7 +144,7 @@ impl SurvivingData {
                     write_version(&mut rows, &key, &version, value)?;
                 }
 
-                if rows.batch().size_bytes() >= BATCH_BYTES {
+                if rows.batch().size_bytes() >= RECOVERY_BATCH_BYTES {
                     progress(rows.batch().size_bytes() as u64);
                     let full = std::mem::replace(&mut rows, Overlay::new(&*empty));
                     store.write(full.into_batch(), Durability::Buffered)?;

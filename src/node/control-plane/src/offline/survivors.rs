@@ -25,6 +25,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::directory::{OfflineDirectory, OfflineStore};
 use crate::identity::Membership;
+use crate::tuning::SURVIVOR_PAGE_BYTES;
 use kvorum_multiraft::OfflineReplica;
 use kvorum_protocol::v1;
 use kvorum_requests::backup;
@@ -37,7 +38,6 @@ use kvorum_types::{
     codec,
 };
 
-const PAGE_BYTES: usize = 8 << 20;
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 struct SurvivingNode {
@@ -254,7 +254,7 @@ impl SurvivingData {
         let mut page = v1::BackupReply::default();
         let mut size_bytes = 0;
         self.visit_rows(range, |key, version| {
-            if size_bytes >= PAGE_BYTES {
+            if size_bytes >= SURVIVOR_PAGE_BYTES {
                 page.next = Some(key);
                 return Ok(ControlFlow::Break(()));
             }

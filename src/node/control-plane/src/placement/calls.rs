@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
 use super::load::ShardLoad;
+use crate::tuning::REMOVAL_VOTE_TIMEOUT;
 use kvorum_context::candidates::{CallTimeout, Candidates};
 use kvorum_member::Member;
 use kvorum_multiraft::{CopyProgress, LogId, RemovalVote};
@@ -110,8 +111,6 @@ kvorum_replica::peer_calls!(
     RETIRE,
     REDUNDANCY
 );
-
-const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The request of [`CREATE_REPLICA`].
 #[derive(Serialize, Deserialize)]

@@ -12,32 +12,23 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::calls::PlacementCommand;
 use super::load::{ShardLoad, ShardLoads};
-use super::moves::TRANSFER_TIMEOUT;
 use super::{merge, moves, split};
+use crate::tuning::{AVOID_AFTER_FAILURE, HOT_PAUSE, MOVE_TRANSFER_TIMEOUT, PAUSE_AFTER_FAILURE};
 use kvorum_context::leader_tasks::upgrade;
 use kvorum_member::Member;
 use kvorum_multiraft::Group;
-use kvorum_placement::{
-    FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction, crossing_percent,
-};
+use kvorum_placement::tuning::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
+use kvorum_placement::{FailedChange, PlacementAction, crossing_percent};
 use kvorum_platform::reached;
 use kvorum_platform::task;
 use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
-use kvorum_shard::MAX_CROSSING_PERCENT;
+use kvorum_shard::tuning::MAX_CROSSING_PERCENT;
 use kvorum_types::{Error, NodeId, Result, ShardId};
-
-/// If the load of a shard could not be divided, the next attempt is made after this time.
-const HOT_PAUSE: Duration = Duration::from_secs(120);
-/// How long the driver waits after a failure before it requests another change of the shard.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(20);
-/// If a replica could not be added on a node, the driver prefers other nodes for the shard's new replicas
-/// during this time.
-const AVOID_AFTER_FAILURE: Duration = Duration::from_secs(300);
 
 /// The [`PlacementCommand`]s that this node is carrying out, at most one for each shard, and those that have
 /// failed.
@@ -173,7 +164,7 @@ impl ReplicaChanges {
         group.replica().check_undisputed()?;
         match command.action {
             PlacementAction::TransferLeader { to } => {
-                group.transfer_leader(to, TRANSFER_TIMEOUT).await
+                group.transfer_leader(to, MOVE_TRANSFER_TIMEOUT).await
             }
             PlacementAction::ChangeReplicas { add, remove } => {
                 moves::change_replicas(member, group, add, remove).await

@@ -16,14 +16,12 @@ use itertools::Itertools;
 
 use super::calls::{NodeReport, ShardReport};
 use super::record::PlacementRecord;
+use crate::tuning::MERGE_AFTER_MS;
 use kvorum_context::cluster_map;
 use kvorum_placement::{ClusterView, PlacementNode, PlacementShard, stop_obstacle};
 use kvorum_types::{
     ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,
 };
-
-/// The minimum age of the boundary between two shards before they are merged automatically.
-const MERGE_AFTER_MS: u64 = 30_000;
 
 /// The state of the cluster, as collected from all nodes.
 #[derive(Clone)]

@@ -25,26 +25,15 @@ use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use super::calls::{self, ComparedRecords};
 use super::disputes;
+use crate::tuning;
 use kvorum_member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_rows::mvcc;
+use kvorum_shard::tuning::PART_BYTES;
 use kvorum_shard::{self as shard, RowsChecksum};
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId};
-
-/// The maximum time between two checks whether a comparison is due.
-const MAX_TICK: Duration = Duration::from_secs(60);
-/// The time limit for computing the checksum of one part of a replica.
-const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long a replica may take to apply its log up to the index of the comparison.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-const MARK_TIMEOUT: Duration = Duration::from_secs(5);
-/// After each page of rows, the thread that computes a checksum pauses for this multiple of the time that the
-/// page has taken. It therefore needs at most a tenth of a core, and reads slowly from the disk.
-const PAUSE_FACTOR: u32 = 9;
-/// The pause after an error is the interval divided by this number. It doubles with each consecutive error.
-const RETRY_DIVISOR: u32 = 256;
 
 /// The progress of one comparison of a shard.
 struct ComparisonRound {
@@ -93,7 +82,7 @@ impl ComparisonRound {
     fn postpone(&mut self, part: KeyRange, now: Instant, interval: Duration) -> Duration {
         let pause = match self.failure {
             Some(previous) => previous.pause * 2,
-            None => interval / RETRY_DIVISOR,
+            None => interval / tuning::COMPARISON_RETRY_DIVISOR,
         };
         self.parts.push_back(part);
         self.failure = Some(PartFailure { at: now, pause });
@@ -104,7 +93,7 @@ impl ComparisonRound {
 /// Once per `interval`, compares the replicas of each shard that this node leads.
 pub(super) async fn run(member: Weak<Member>, interval: Duration) {
     let mut rounds: HashMap<ShardId, ComparisonRound> = HashMap::new();
-    let mut tick = tokio::time::interval(MAX_TICK.min(interval));
+    let mut tick = tokio::time::interval(tuning::MAX_COMPARISON_TICK.min(interval));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -197,7 +186,7 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     let engine = replica.group().engine().clone();
     let range = replica.group().state().descriptor.range.clone();
     let divide = move || {
-        Ok(shard::parts(&range, shard::PART_BYTES, &|keys| {
+        Ok(shard::parts(&range, PART_BYTES, &|keys| {
             mvcc::approximate_bytes(&*engine, keys)
         }))
     };
@@ -236,7 +225,7 @@ async fn compare_part(
     for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
         calls::DIVERGED
-            .send(multiraft, node, &shard, MARK_TIMEOUT)
+            .send(multiraft, node, &shard, tuning::COMPARISON_MARK_TIMEOUT)
             .await?;
     }
     Ok(PartVerdict::Differ)
@@ -282,7 +271,7 @@ async fn checksums(
     };
     let ask = async |node: NodeId| {
         let reply = calls::CHECKSUM
-            .send(multiraft, node, &records, CHECKSUM_TIMEOUT)
+            .send(multiraft, node, &records, tuning::CHECKSUM_TIMEOUT)
             .await?;
         Ok::<_, Error>((node, reply))
     };
@@ -302,7 +291,7 @@ pub(super) async fn answer_checksum(
     let replica = member.replica(records.shard)?;
     replica
         .group()
-        .wait_applied(records.index, CATCH_UP_TIMEOUT)
+        .wait_applied(records.index, tuning::COMPARISON_CATCH_UP_TIMEOUT)
         .await?;
 
     // Keep the versions at the timestamp from being deleted while they are read.
@@ -320,7 +309,7 @@ pub(super) async fn answer_checksum(
         shard::check_readable(&state, records.at)?;
         let mut began = Instant::now();
         shard::checksum_at(&*view, records.range, records.at, || {
-            std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
+            std::thread::sleep(began.elapsed() * tuning::COMPARISON_PAUSE_FACTOR);
             began = Instant::now();
         })
     };

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use tokio::time::Duration;
 
 use super::calls;
 use super::cluster_report::ClusterReport;
+use crate::tuning::CROSSING_TIMEOUT;
 use kvorum_member::Member;
 use kvorum_placement::PlacementShard;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, ShardId};
-
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sets [`PlacementShard::crossing_per_s`] for the neighbours that only their load keeps apart.
 pub async fn measure(member: &Member, report: &mut ClusterReport) {
@@ -44,7 +42,12 @@ async fn crossing_per_s(member: &Member, left: &PlacementShard, right: KeyRange)
     let leader = left
         .leader
         .ok_or_else(|| Error::unavailable("the left shard has no known leader"))?;
-    let percent = calls::CROSSING.send(member.multiraft(), leader, &(left.id, right), TIMEOUT);
+    let percent = calls::CROSSING.send(
+        member.multiraft(),
+        leader,
+        &(left.id, right),
+        CROSSING_TIMEOUT,
+    );
     Ok(left.writes_per_s * percent.await?.min(100) / 100)
 }
 

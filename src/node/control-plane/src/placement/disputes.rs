@@ -8,20 +8,17 @@ use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use rand::seq::SliceRandom;
-use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::calls;
 use crate::leadership_transfer::transfer_to_any;
+use crate::tuning::{DISPUTE_INTERVAL, DISPUTE_TIMEOUT};
 use kvorum_context::leader_tasks::next_tick;
 use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft};
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_types::{NodeId, Result, ShardId};
-
-const INTERVAL: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Marks this replica and the other voters as disputed. [`run`] informs those that don't reply.
 pub async fn declare(multiraft: &MultiRaft, group: &Group) -> Result<()> {
@@ -49,7 +46,7 @@ async fn mark(group: &Group) -> Result<()> {
 /// the others, so that they all get the mark even if the leader fails.
 pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut informed = HashSet::new();
-    let mut timer = AlignedTimer::new(INTERVAL);
+    let mut timer = AlignedTimer::new(DISPUTE_INTERVAL);
     while let Some(member) = next_tick(&mut timer, &member, &stopping).await {
         for group in member.multiraft().active_groups() {
             let replica = group.replica();
@@ -69,7 +66,7 @@ async fn inform(multiraft: &MultiRaft, group: &Group, informed: &mut HashSet<(Sh
     voters.retain(|node| *node != group.node() && !informed.contains(&(shard, *node)));
     let sends = voters
         .iter()
-        .map(|node| calls::DISPUTED.send(multiraft, *node, &shard, TIMEOUT));
+        .map(|node| calls::DISPUTED.send(multiraft, *node, &shard, DISPUTE_TIMEOUT));
     for (node, sent) in voters.iter().zip(join_all(sends).await) {
         match sent {
             Ok(()) => _ = informed.insert((shard, *node)),
@@ -89,7 +86,7 @@ async fn give_up_leadership(group: &Arc<Group>) {
     let mut voters = group.members().voters;
     voters.retain(|voter| *voter != group.node());
     voters.shuffle(&mut rand::rng());
-    if let Err(error) = transfer_to_any(group, voters, TIMEOUT).await {
+    if let Err(error) = transfer_to_any(group, voters, DISPUTE_TIMEOUT).await {
         tracing::debug!(%error, "a diverged replica can't give up its leadership; retrying");
     }
 }

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use super::cluster_report::ClusterReport;
 use super::record::PlacementRecord;
 use super::{crossing, version};
+use crate::tuning;
 use collection::{CachedReport, LastContacts};
 use kvorum_member::Member;
 use kvorum_member::internal_rows::InternalRows;
@@ -42,17 +43,6 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result, ShardId, Timestamp};
 use new_shards::NewShards;
 
-/// How often the driver collects the state of the cluster, and decides what to change.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// The CPU time of a round grows with the number of shards. So after a round with nothing to do, the driver waits
-/// this long for each shard, within the limits of [`idle_interval`].
-const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(8);
-const MAX_INTERVAL: Duration = Duration::from_secs(8);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
-const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the driver of a new node waits for `kvorum cluster init` to write the settings.
-const INIT_TIME: Duration = Duration::from_secs(10);
 /// The name of the [`PlacementRecord`] in error messages.
 const RECORD: &str = "the record of the placement driver";
 
@@ -93,20 +83,20 @@ impl PlacementDriver {
     /// Moves replicas and leaders, and splits and merges shards, until the node stops. Does nothing while
     /// another node leads the system shard.
     pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
-        let mut timer = AlignedTimer::new(INTERVAL);
+        let mut timer = AlignedTimer::new(tuning::DRIVER_INTERVAL);
         loop {
             tokio::select! {
                 () = stopping.cancelled() => return,
                 () = timer.tick() => {}
                 () = self.changed.notified() => {
                     // There may be work now, so end a long interval.
-                    timer.set_period(INTERVAL);
+                    timer.set_period(tuning::DRIVER_INTERVAL);
                     continue;
                 }
             }
 
             // A round without work may lengthen the interval again.
-            timer.set_period(INTERVAL);
+            timer.set_period(tuning::DRIVER_INTERVAL);
             if !self.member.leads_system() {
                 continue;
             }
@@ -120,7 +110,7 @@ impl PlacementDriver {
     }
 
     async fn run_round(&self) -> Result<Duration> {
-        let round = self.begin_round(ROUND_TIMEOUT)?;
+        let round = self.begin_round(tuning::ROUND_TIMEOUT)?;
         round.run().await
     }
 
@@ -160,9 +150,9 @@ impl DriverRound<'_> {
         let stored = self.cached_record().await?;
 
         // Give `kvorum cluster init` time to write the record.
-        if stored.is_none() && self.driver.created.elapsed() < INIT_TIME {
+        if stored.is_none() && self.driver.created.elapsed() < tuning::INIT_TIME {
             self.raise_version_if_alone().await?;
-            return Ok(INTERVAL);
+            return Ok(tuning::DRIVER_INTERVAL);
         }
         let record = stored.unwrap_or_default();
 
@@ -183,7 +173,7 @@ impl DriverRound<'_> {
         self.carry_out(&cluster_report, decisions).await?;
 
         let interval = if has_work {
-            INTERVAL
+            tuning::DRIVER_INTERVAL
         } else {
             idle_interval(&cluster_report.view, record.policy.grace_ms)
         };
@@ -260,11 +250,13 @@ fn idle_interval(view: &ClusterView, grace_ms: u64) -> Duration {
         .iter()
         .any(|shard| shard.leader.is_none() || shard.is_changing);
     if has_down_node || has_unstable_shard {
-        return INTERVAL;
+        return tuning::DRIVER_INTERVAL;
     }
 
     // The grace period of a node begins with its last reply, so the interval must be much shorter.
     let by_grace = Duration::from_millis(grace_ms / 10);
-    let by_shards = IDLE_INTERVAL_PER_SHARD.mul_f64(view.shards.len() as f64);
-    by_shards.min(by_grace).clamp(INTERVAL, MAX_INTERVAL)
+    let by_shards = tuning::IDLE_INTERVAL_PER_SHARD.mul_f64(view.shards.len() as f64);
+    by_shards
+        .min(by_grace)
+        .clamp(tuning::DRIVER_INTERVAL, tuning::MAX_DRIVER_INTERVAL)
 }

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
+use crate::tuning::LEADERLESS_STALLED_AFTER;
 use kvorum_placement::PlacementShard;
 use kvorum_types::ShardId;
-
-const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// The shards without a leader, and when this was first noticed.
 #[derive(Default)]
@@ -19,7 +18,7 @@ impl LeaderlessShards {
         let before = std::mem::take(&mut self.0);
         for shard in shards.iter_mut().filter(|shard| shard.leader.is_none()) {
             let since = before.get(&shard.id).copied().unwrap_or(now);
-            shard.is_stalled = now - since >= STALLED_AFTER;
+            shard.is_stalled = now - since >= LEADERLESS_STALLED_AFTER;
             self.0.insert(shard.id, since);
         }
     }
@@ -29,6 +28,7 @@ impl LeaderlessShards {
 mod tests {
     use super::*;
     use kvorum_types::NodeId;
+    use tokio::time::Duration;
 
     #[test]
     fn a_shard_is_stalled_after_a_whole_minute_without_a_leader() {

@@ -7,10 +7,9 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
+use crate::tuning::LOAD_PERIOD;
 use kvorum_replica::replica::Replica;
 use kvorum_types::{ShardId, Timestamp};
-
-const LOAD_PERIOD: Duration = Duration::from_secs(10);
 
 /// The load of a shard in the last period of at least [`LOAD_PERIOD`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]

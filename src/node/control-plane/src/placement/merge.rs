@@ -17,12 +17,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::calls::{self, AbsorbRequest, FreezePoint, MergeOutcome, MergeStatusRequest};
 use crate::membership::own_record::put_shard;
 use crate::replica_manager::ReplicaManager;
 use crate::store;
+use crate::tuning::{
+    ABSORB_TIMEOUT, BOUNDARY_TIMEOUT, FREEZE_CONFIRM_TIMEOUT, MERGE_COMMAND_TIMEOUT,
+    MERGE_PREPARE_TIMEOUT,
+};
 use kvorum_context::candidates::{CallTimeout, Candidates};
 use kvorum_member::Member;
 use kvorum_multiraft::{Group, MultiRaft};
@@ -35,14 +39,6 @@ use kvorum_types::codec;
 use kvorum_types::{
     Error, ErrorKind, MergeRefusalReason, Operation, Outcome, Refusal, Result, ShardId, Timestamp,
 };
-
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the leader waits for all replicas to apply the freeze. The neighbour needs the remaining time
-/// before the deadline of the merge.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-const ABSORB_TIMEOUT: Duration = Duration::from_secs(3);
-const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Merges a shard that this node leads into its left neighbour `into`.
 ///
@@ -176,7 +172,7 @@ fn check_mergeable(multiraft: &MultiRaft, group: &Group, into: ShardId) -> Resul
 async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
     let id = member.new_request_id().await?;
     match replica
-        .execute(id, &operation, Instant::now() + COMMAND_TIMEOUT)
+        .execute(id, &operation, Instant::now() + MERGE_COMMAND_TIMEOUT)
         .await?
     {
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
@@ -196,7 +192,8 @@ async fn prepare_freeze(multiraft: &MultiRaft, group: &Group) -> Result<()> {
         shard: group.id(),
         at: state.closed,
     };
-    let prepare = |node| calls::PREPARE_FREEZE.send(multiraft, node, &request, PREPARE_TIMEOUT);
+    let prepare =
+        |node| calls::PREPARE_FREEZE.send(multiraft, node, &request, MERGE_PREPARE_TIMEOUT);
     try_join_all(state.descriptor.replicas.iter().copied().map(prepare))
         .await
         .map(drop)
@@ -208,19 +205,19 @@ pub async fn answer_prepare_freeze(member: Arc<Member>, point: FreezePoint) -> R
     let group = member.group(shard)?;
     if !applies_in_time(&group, at).await {
         return Err(Error::unavailable(format!(
-            "the replica of shard {shard} on node {} has not caught up within {CONFIRM_TIMEOUT:?}: retry later",
+            "the replica of shard {shard} on node {} has not caught up within {FREEZE_CONFIRM_TIMEOUT:?}: retry later",
             member.record.id
         )));
     }
     store::sync(group.engine()).await
 }
 
-/// Waits until the replica has applied all commands up to `at`. Returns `false` after `CONFIRM_TIMEOUT`.
+/// Waits until the replica has applied all commands up to `at`. Returns `false` after `FREEZE_CONFIRM_TIMEOUT`.
 async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
     let mut applied = group.watch_applied();
     let is_applied = applied.wait_for(|progress| progress.closed >= at);
     matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await,
+        tokio::time::timeout(FREEZE_CONFIRM_TIMEOUT, is_applied).await,
         Ok(Ok(_))
     )
 }
@@ -233,7 +230,8 @@ async fn confirm_freeze(multiraft: &MultiRaft, group: &Group, at: Timestamp) -> 
         shard: group.id(),
         at,
     };
-    let confirm = |node| calls::CONFIRM_FREEZE.send(multiraft, node, &request, CONFIRM_TIMEOUT);
+    let confirm =
+        |node| calls::CONFIRM_FREEZE.send(multiraft, node, &request, FREEZE_CONFIRM_TIMEOUT);
     try_join_all(state.descriptor.replicas.iter().copied().map(confirm))
         .await
         .map(drop)

@@ -39,7 +39,6 @@ mod version;
 
 use std::sync::{Arc, Weak};
 
-use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_REPORT, RETIRE};
@@ -47,6 +46,7 @@ pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_REPORT, RETIRE};
 pub use record::PlacementRecord;
 
 use crate::replica_manager::ReplicaManager;
+use crate::tuning::SETTLE_INTERVAL;
 use changes::ReplicaChanges;
 use driver::PlacementDriver;
 use kvorum_context::config::NodeConfig;
@@ -59,9 +59,6 @@ use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
 use kvorum_requests::FeatureContext;
 use kvorum_types::{Result, ShardId};
-
-/// How often each node checks whether it has frozen replicas.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The part of placement that runs on every node.
 pub struct Placement {

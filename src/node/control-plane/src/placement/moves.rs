@@ -10,10 +10,14 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::calls::{self, NewReplica};
 use crate::leadership_transfer::transfer_to_any;
+use crate::tuning::{
+    DISCONNECTED_TIMEOUT, LAG_CHECK_INTERVAL, MAX_FAILED_SNAPSHOTS, MOVE_CALL_TIMEOUT,
+    MOVE_COMMIT_TIMEOUT, MOVE_TRANSFER_TIMEOUT, REPLICA_CREATE_INTERVAL, VOTER_LAG_ENTRIES,
+};
 use kvorum_context::leader_tasks::upgrade;
 use kvorum_member::Member;
 use kvorum_multiraft::Group;
@@ -21,23 +25,8 @@ use kvorum_platform::reached;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
 
-/// A new replica becomes a voter when it lacks at most this number of log entries.
-const VOTER_LAG_ENTRIES: u64 = 500;
 /// The lag that [`Group::lag_of`] reports for a replica that has confirmed no entry, and so may have no data at all.
 const NOTHING_CONFIRMED: u64 = u64::MAX;
-const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The leader stops waiting if the node with the new replica is disconnected for this long, so that the shard can be
-/// repaired. An interrupted copy keeps waiting, and the placement driver decides whether the move continues.
-const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
-/// A change is abandoned after this number of failed snapshot transfers to a connected node, without progress in between.
-const MAX_FAILED_SNAPSHOTS: u64 = 20;
-/// While a new replica has no data, the leader repeats the call that creates it at this interval, because the
-/// node may have lost the replica.
-const CREATE_INTERVAL: Duration = Duration::from_secs(5);
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit for committing a new set of voters.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds and removes replicas. If this is interrupted, the group keeps a learner or a joint membership. The
 /// placement driver notices that, and sends another command.
@@ -55,7 +44,7 @@ pub async fn change_replicas(
         if !members.next_voters.contains(&group.node()) {
             let mut voters = members.next_voters;
             voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
-            return transfer_to_any(group, voters, TRANSFER_TIMEOUT).await;
+            return transfer_to_any(group, voters, MOVE_TRANSFER_TIMEOUT).await;
         }
     }
 
@@ -98,7 +87,9 @@ pub async fn change_replicas(
     // The replica to remove is the leader's own. The placement driver requests this only if the shard had no other
     // replica. Transfer the leadership to the new replica. The driver then asks the new leader for the removal.
     if let Some(new_node) = add {
-        group.transfer_leader(new_node, TRANSFER_TIMEOUT).await?;
+        group
+            .transfer_leader(new_node, MOVE_TRANSFER_TIMEOUT)
+            .await?;
     }
     Ok(())
 }
@@ -115,10 +106,10 @@ async fn add_empty_learner(member: &Weak<Member>, group: &Arc<Group>, node: Node
 async fn change_voters(group: &Arc<Group>, voters: BTreeSet<NodeId>) -> Result<()> {
     reached("voters_changing");
     check_unfrozen(group)?;
-    let Ok(changed) = tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await
+    let Ok(changed) = tokio::time::timeout(MOVE_COMMIT_TIMEOUT, group.change_voters(voters)).await
     else {
         return Err(Error::unavailable(format!(
-            "a majority of the replicas has not confirmed the change within {COMMIT_TIMEOUT:?}"
+            "a majority of the replicas has not confirmed the change within {MOVE_COMMIT_TIMEOUT:?}"
         )));
     };
     changed?;
@@ -137,7 +128,7 @@ async fn finish_removal(member: &Weak<Member>, group: &Group, node: NodeId) -> R
     // node can't be reached, the placement driver tells it later.
     let member = upgrade(member)?;
     let told = calls::REMOVED
-        .send(member.multiraft(), node, &group.id(), CALL_TIMEOUT)
+        .send(member.multiraft(), node, &group.id(), MOVE_CALL_TIMEOUT)
         .await;
     if let Err(error) = told {
         tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
@@ -182,7 +173,7 @@ async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> R
         range: group.state().descriptor.range.clone(),
     };
     calls::CREATE_REPLICA
-        .send(member.multiraft(), node, &new, CALL_TIMEOUT)
+        .send(member.multiraft(), node, &new, MOVE_CALL_TIMEOUT)
         .await
 }
 
@@ -236,7 +227,7 @@ async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId
         let has_data = lag_entries != NOTHING_CONFIRMED;
         if has_data {
             existed_at = Instant::now();
-        } else if existed_at.elapsed() >= CREATE_INTERVAL {
+        } else if existed_at.elapsed() >= REPLICA_CREATE_INTERVAL {
             existed_at = Instant::now();
             if let Err(error) = create_replica(member, node, group).await {
                 tracing::debug!(%node, %error, "can't check whether a node still has its new replica");

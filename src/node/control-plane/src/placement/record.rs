@@ -5,13 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::calls;
+use crate::tuning::{MAX_PLACEMENT_EVENTS, REPEATED_EVENT_MS};
 use kvorum_placement::{OperatorState, PlacementDecision, PlacementPolicy, PlannedMove};
 use kvorum_types::{NodeId, NodeRecord, ShardId, Timestamp};
-
-/// The number of events that are kept.
-const MAX_EVENTS: usize = 200;
-/// The same action for the same shard counts as a repetition within this time.
-const REPEATED_MS: u64 = 60_000;
 
 /// The settings of the placement driver and its last decisions.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -86,7 +82,7 @@ impl PlacementRecord {
     }
 
     /// Adds an event. Ignores it if the last event of the shard has the same action and is younger than
-    /// [`REPEATED_MS`]: the action has then probably failed, and is being repeated.
+    /// [`REPEATED_EVENT_MS`]: the action has then probably failed, and is being repeated.
     pub fn add_event(&mut self, event: PlacementEvent) {
         let last = self
             .events
@@ -94,7 +90,7 @@ impl PlacementRecord {
             .rev()
             .find(|last| last.shard == event.shard);
         let is_recent =
-            |last: &PlacementEvent| event.ts.ms().saturating_sub(last.ts.ms()) < REPEATED_MS;
+            |last: &PlacementEvent| event.ts.ms().saturating_sub(last.ts.ms()) < REPEATED_EVENT_MS;
         if last.is_some_and(|last| last.action == event.action && is_recent(last)) {
             return;
         }
@@ -104,7 +100,7 @@ impl PlacementRecord {
     /// Adds an event, even if it equals the previous one.
     pub fn push_event(&mut self, event: PlacementEvent) {
         self.events.push_back(event);
-        while self.events.len() > MAX_EVENTS {
+        while self.events.len() > MAX_PLACEMENT_EVENTS {
             self.events.pop_front();
         }
     }

@@ -21,19 +21,15 @@ use tokio::time::Instant;
 
 use super::calls::{self, RedundancyRequest};
 use super::driver::PlacementDriver;
+use crate::tuning::{REDUNDANCY_BACKOFF, REDUNDANCY_INTERVAL, REDUNDANCY_TIMEOUT};
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::Member;
 use kvorum_multiraft::keys;
-use kvorum_pacing::Backoff;
 use kvorum_placement::Redundancy;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_rows::engine::{Durability, Engine, SharedEngine};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
-const INTERVAL: Duration = Duration::from_secs(2);
-/// The pauses while the node lacks something, or gets no answer.
-const RETRIES: Backoff = Backoff::from_millis(50, 1000);
-const TIMEOUT: Duration = Duration::from_secs(4);
 /// Accepts a cluster report of any age.
 const ANY_AGE: Duration = Duration::MAX;
 /// Identifies the stored [`NewNodeRecord`]; see [`keys::read_node_record`].
@@ -67,7 +63,10 @@ impl PlacementDriver {
         request: RedundancyRequest,
     ) -> Result<Redundancy> {
         let RedundancyRequest { node, max_age } = request;
-        let cached = self.begin_round(TIMEOUT)?.last_report(max_age).await?;
+        let cached = self
+            .begin_round(REDUNDANCY_TIMEOUT)?
+            .last_report(max_age)
+            .await?;
         let cluster_report = &cached.cluster_report;
 
         // A report without the node was collected before the node joined. The node may have taken the place of a lost
@@ -88,8 +87,8 @@ impl PlacementDriver {
 
 /// Keeps [`Member::redundancy`] up to date.
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
-    let mut timer = AlignedTimer::new(INTERVAL);
-    let mut retries = RETRIES;
+    let mut timer = AlignedTimer::new(REDUNDANCY_INTERVAL);
+    let mut retries = REDUNDANCY_BACKOFF;
     let mut max_age = Duration::ZERO;
     while let Some(member) = member.upgrade() {
         let refreshed = refresh(&member, &engine, max_age).await;
@@ -101,7 +100,7 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
 
         // A node that lacks nothing accepts any cached report. Otherwise, it asks again soon, and for a recent one.
         if is_settled {
-            retries = RETRIES;
+            retries = REDUNDANCY_BACKOFF;
             max_age = ANY_AGE;
             timer.tick().await;
         } else {
@@ -235,7 +234,7 @@ fn recent_answer(member: &Member) -> Option<RecentAnswer> {
     let silent = member.multiraft().health().silent_nodes;
     let state = member.redundancy.lock();
     let (redundancy, received_at) = state.last.as_ref()?;
-    if received_at.elapsed() >= INTERVAL + TIMEOUT {
+    if received_at.elapsed() >= REDUNDANCY_INTERVAL + REDUNDANCY_TIMEOUT {
         return None;
     }
     let failed_since = silent

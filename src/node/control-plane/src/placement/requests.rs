@@ -16,6 +16,7 @@ use super::cluster_report::ClusterReport;
 use super::driver::{DriverRound, PlacementDriver};
 use super::record::{PlacementEvent, PlacementRecord};
 use super::replies::{report_to_proto, step_to_proto};
+use crate::tuning::PLACEMENT_REQUEST_TIMEOUT;
 use kvorum_placement::{
     ClusterView, OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard,
     check_decommission, check_space, plan, plan_rebalance,
@@ -27,7 +28,6 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{Error, ErrorKind, NodeId, Result};
 
-const TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum of [`PlacementPolicy::grace_ms`].
 const MIN_GRACE_MS: u64 = 5_000;
 /// The minimum of [`PlacementPolicy::max_shard_bytes`].
@@ -35,7 +35,7 @@ const MIN_SHARD_BYTES: u64 = 1 << 20;
 
 impl PlacementDriver {
     pub async fn answer_get(self: Arc<Self>, (): ()) -> Result<Protobuf<v1::GetPlacementReply>> {
-        let round = self.begin_round(TIMEOUT)?;
+        let round = self.begin_round(PLACEMENT_REQUEST_TIMEOUT)?;
         let record = round.read_record().await?;
         let cluster_report = round.collect_report(&record).await?;
         Ok(Protobuf(v1::GetPlacementReply {
@@ -51,7 +51,7 @@ impl PlacementDriver {
         known_unix_ms: u64,
     ) -> Result<Option<(u64, Protobuf<v1::GetPlacementReply>)>> {
         let last = self
-            .begin_round(TIMEOUT)?
+            .begin_round(PLACEMENT_REQUEST_TIMEOUT)?
             .last_report(Duration::MAX)
             .await?;
         if last.unix_ms == known_unix_ms {
@@ -66,7 +66,7 @@ impl PlacementDriver {
         self: Arc<Self>,
         Protobuf(request): Protobuf<v1::ChangePlacementRequest>,
     ) -> Result<Protobuf<v1::ChangePlacementReply>> {
-        let round = self.begin_round(TIMEOUT)?;
+        let round = self.begin_round(PLACEMENT_REQUEST_TIMEOUT)?;
         let record = round.read_record().await?;
 
         // A rebalance plans moves itself, so it must not overlap with a regular round.

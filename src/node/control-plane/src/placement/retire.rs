@@ -5,15 +5,12 @@
 
 use std::sync::Arc;
 
-use tokio::time::Duration;
-
 use super::cluster_report::ClusterReport;
 use super::driver::PlacementDriver;
 use super::record::PlacementRecord;
+use crate::tuning::RETIRE_TIMEOUT;
 use kvorum_placement::OperatorState;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
-
-const TIMEOUT: Duration = Duration::from_secs(4);
 
 impl PlacementDriver {
     /// Answers [`RETIRE`](super::calls::RETIRE).
@@ -22,7 +19,7 @@ impl PlacementDriver {
     ///
     /// `Conflict` while a shard needs the node. `Denied` if the request needs an operator, or is not from the node.
     pub async fn answer_retire(self: Arc<Self>, node: NodeRecord) -> Result<()> {
-        let round = self.begin_round(TIMEOUT)?;
+        let round = self.begin_round(RETIRE_TIMEOUT)?;
         let cluster_report = round.collect_report(&round.read_record().await?).await?;
         let update = |mut record: PlacementRecord, _| {
             // Use the stored states, so that two damaged nodes never count on each other.

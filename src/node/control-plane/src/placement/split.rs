@@ -13,8 +13,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
+use crate::tuning::SPLIT_TIMEOUT;
 use kvorum_member::Member;
 use kvorum_platform::reached;
 use kvorum_platform::task::run_blocking;
@@ -28,7 +29,6 @@ use kvorum_types::{Error, Expect, Expiry, Operation, Outcome, Refusal, Result, S
 /// The ID of a new shard is this number plus the value of the counter [`keyspace::SPLIT_COUNTER`]. The
 /// initial shards of a cluster have lower IDs.
 const ID_OFFSET: u64 = 10_000;
-const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the key before which the shard has about `percent` of its data, or `None` if the shard can't
 /// be split.

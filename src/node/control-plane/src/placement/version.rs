@@ -12,11 +12,11 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use tokio::time::Duration;
 
 use super::calls;
 use super::cluster_report::ClusterReport;
 use super::record::PlacementRecord;
+use crate::tuning::STORE_VERSION_TIMEOUT;
 use kvorum_context::cluster_map;
 use kvorum_member::Member;
 use kvorum_member::system_records::SystemRecords;
@@ -24,8 +24,6 @@ use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task::run_blocking;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result};
-
-const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Raises the cluster version to the newest one that all nodes support, and updates `cluster_report`. Does nothing if a
 /// node has not replied. If a step fails, some nodes may already have stored the new version, and the next
@@ -71,7 +69,7 @@ async fn store_everywhere(
     cluster_report: &ClusterReport,
     version: ClusterVersion,
 ) -> Result<()> {
-    let store = |node| calls::STORE_VERSION.send(multiraft, node, &version, STORE_TIMEOUT);
+    let store = |node| calls::STORE_VERSION.send(multiraft, node, &version, STORE_VERSION_TIMEOUT);
     try_join_all(cluster_report.nodes.iter().map(|node| store(node.id))).await?;
 
     // A node that has joined since the cluster report may not support the version.

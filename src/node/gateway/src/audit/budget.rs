@@ -3,19 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
+use crate::tuning::{MAX_AUDIT_CALLERS, MAX_SUMMARY_CALLERS};
 use kvorum_pacing::RateLimiter;
 
-/// The maximum number of callers with a budget of their own. Further callers share one.
-const MAX_CALLERS: usize = 4096;
-/// The maximum number of callers that a summary names.
-const MAX_SUMMARY_CALLERS: usize = 16;
 const OTHERS: &str = "others";
 
 /// A number of bytes that can be written at once, and the rate at which it grows back.
 #[derive(Clone, Copy)]
-pub(super) struct ByteRate {
-    pub(super) burst_bytes: u32,
-    pub(super) bytes_per_s: u32,
+pub(crate) struct ByteRate {
+    pub(crate) burst_bytes: u32,
+    pub(crate) bytes_per_s: u32,
 }
 
 impl ByteRate {
@@ -46,7 +43,7 @@ impl AuditBudgets {
     /// Takes the size of an entry from the budgets. If they don't suffice, counts the entry and returns false.
     pub(super) fn take(&mut self, caller: &str, size_bytes: usize, now: Instant) -> bool {
         let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
-        let has_own = self.callers.len() < MAX_CALLERS || self.callers.contains_key(caller);
+        let has_own = self.callers.len() < MAX_AUDIT_CALLERS || self.callers.contains_key(caller);
         let name = if has_own { caller } else { OTHERS };
         let own_budget = self
             .callers
@@ -109,7 +106,7 @@ mod tests {
                 .count(),
             89
         );
-        assert_eq!(budgets.callers.len(), MAX_CALLERS + 1);
+        assert_eq!(budgets.callers.len(), MAX_AUDIT_CALLERS + 1);
         let later = now + Duration::from_secs(60);
         assert_eq!(budgets.summarise(later).len(), MAX_SUMMARY_CALLERS + 1);
         assert!(budgets.callers.is_empty() && budgets.take("eve", 10, later));

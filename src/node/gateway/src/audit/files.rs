@@ -7,17 +7,16 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, TrySendError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::oneshot;
 
+use crate::tuning::{AUDIT_QUEUE_LINES, AUDIT_SUMMARY_INTERVAL};
 use kvorum_types::{Error, Result};
 
 const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// The number of full files that are kept.
 const OLD_FILES: u32 = 7;
-const QUEUE_LINES: usize = 2 * 1024;
-const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 
 struct AuditLine {
     text: String,
@@ -67,7 +66,7 @@ impl AuditFile {
             max_bytes: MAX_FILE_BYTES,
         };
         file.append(b"").map_err(error)?;
-        let (lines, queued) = mpsc::sync_channel(QUEUE_LINES);
+        let (lines, queued) = mpsc::sync_channel(AUDIT_QUEUE_LINES);
         std::thread::Builder::new()
             .name("audit".into())
             .spawn(move || write_lines(&file, &queued, on_failure, &summary))
@@ -97,7 +96,7 @@ fn write_lines(
     on_failure: WriteFailurePolicy,
     summary: &dyn Fn() -> Option<String>,
 ) {
-    let mut summary_at = Instant::now() + SUMMARY_INTERVAL;
+    let mut summary_at = Instant::now() + AUDIT_SUMMARY_INTERVAL;
     loop {
         // Wait for a line or for the next summary. Then also take the other waiting lines.
         let mut batch = Vec::new();
@@ -107,11 +106,11 @@ fn write_lines(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => is_last = true,
         }
-        batch.extend(queued.try_iter().take(QUEUE_LINES));
+        batch.extend(queued.try_iter().take(AUDIT_QUEUE_LINES));
         let mut text: String = batch.iter().map(|line| line.text.as_str()).collect();
 
         if is_last || Instant::now() >= summary_at {
-            summary_at = Instant::now() + SUMMARY_INTERVAL;
+            summary_at = Instant::now() + AUDIT_SUMMARY_INTERVAL;
             if let Some(line) = summary() {
                 text.push_str(&line);
             }

@@ -13,7 +13,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Simulated nodes have no audit log.
 
-mod budget;
+pub(crate) mod budget;
 mod files;
 
 use std::borrow::Borrow;
@@ -26,33 +26,16 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use self::budget::{AuditBudgets, ByteRate};
+use self::budget::AuditBudgets;
 use self::files::{AuditFile, WriteFailurePolicy};
 use crate::caller::{Caller, machine_of};
+use crate::tuning::{ALL_ACTIONS, ALL_DENIALS, CALLER_DENIALS, USER_ACTIONS};
 use kvorum_types::{Error, ErrorKind, Result, escape_controls};
 
 /// Longer texts are truncated, because callers control their length.
 const MAX_TEXT_BYTES: usize = 512;
 /// A longer action is not the path of any gRPC method.
 const MAX_ACTION_BYTES: usize = 128;
-
-// The budgets of one caller, and of all callers together. With these rates, the old files cover at least three weeks.
-const USER_ACTIONS: ByteRate = ByteRate {
-    burst_bytes: 1024 * 1024,
-    bytes_per_s: 16,
-};
-const ALL_ACTIONS: ByteRate = ByteRate {
-    burst_bytes: 16 * 1024 * 1024,
-    bytes_per_s: 192,
-};
-const CALLER_DENIALS: ByteRate = ByteRate {
-    burst_bytes: 32 * 1024,
-    bytes_per_s: 16,
-};
-const ALL_DENIALS: ByteRate = ByteRate {
-    burst_bytes: 1024 * 1024,
-    bytes_per_s: 192,
-};
 
 /// The audit log of a node. The default records nothing. Cheap to clone.
 #[derive(Clone, Default)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
+use crate::tuning::UPGRADE_TIMEOUT;
 use kvorum_access::{AcceptedCertificates, AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
@@ -18,8 +19,6 @@ use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_TOKEN_LIFETIME_S: u32 = 3600;
 const MAX_TOKEN_LIFETIME_S: u32 = 30 * 24 * 3600;
-/// How long a revocation waits for its cluster version, which rises a few seconds after the last node was upgraded.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Access", CallRoute::LOGIN, ())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::Stream;
 
+use crate::tuning::{MAX_EVENTS_MESSAGE_BYTES, MAX_MESSAGE_EVENTS};
 use kvorum_client::{
     ChangeEvent, ChangeStream, Cursor, Delivery, Oversized, Since, SubscribeOptions,
 };
@@ -17,9 +18,6 @@ use kvorum_protocol::v1::subscribe_request::From;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{BeforeImage, Changes, Error, Result, limits};
 
-const MAX_MESSAGE_EVENTS: usize = 512;
-/// The maximum size of a message with several events. A larger event is sent alone.
-const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 /// Events of up to this size fit into 4 MiB, the default limit of gRPC libraries for messages.
 const PORTABLE_EVENT_BYTES: usize = 4 * 1024 * 1024 - 16 * 1024;
 
@@ -163,12 +161,12 @@ fn fill_message(first: SizedEvent, changes: &mut ChangeStream) -> FilledMessage 
     let mut size_bytes = first.size_bytes;
     let mut events = vec![first.event];
     let mut leftover = None;
-    while events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
+    while events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_EVENTS_MESSAGE_BYTES {
         let Some(next) = changes.try_recv() else {
             break;
         };
         match next.map(event_to_proto) {
-            Ok(next) if size_bytes + next.size_bytes <= MAX_MESSAGE_BYTES => {
+            Ok(next) if size_bytes + next.size_bytes <= MAX_EVENTS_MESSAGE_BYTES => {
                 size_bytes += next.size_bytes;
                 events.push(next.event);
             }

@@ -11,6 +11,7 @@ use futures::{Stream, StreamExt};
 use prost::Message;
 
 use super::session;
+use crate::tuning::{MAX_MESSAGE_ROWS, MAX_ROWS_MESSAGE_BYTES};
 use kvorum_client::ScanOptions;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting};
@@ -18,10 +19,6 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{Error, ReadAt, Result, Timestamp};
-
-const MAX_MESSAGE_ROWS: usize = 1000;
-/// A message is sent as soon as its rows reach this size.
-const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 
 type KvCall = ServiceCall<Arc<NodeLifecycle>>;
 
@@ -138,7 +135,7 @@ fn reply_stream(mut scan: kvorum_client::Scan) -> impl Stream<Item = Result<v1::
             let row = row?;
             size_bytes += row.key.len() + row.record.value.len();
             rows.push(v1::Row { key: row.key, record: Some(convert::record_to_proto(row.record)) });
-            if rows.len() >= MAX_MESSAGE_ROWS || size_bytes >= MAX_MESSAGE_BYTES {
+            if rows.len() >= MAX_MESSAGE_ROWS || size_bytes >= MAX_ROWS_MESSAGE_BYTES {
                 size_bytes = 0;
                 let at_ts = scan.at_ts().unwrap_or_default().0;
                 let read_info = scan.read_info().map(convert::read_info_to_proto);

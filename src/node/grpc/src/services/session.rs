@@ -32,6 +32,7 @@ use tonic::Status;
 use super::session_memory::{ReceivedMessage, RequestMemory, SessionMemory, SharedMessageMemory};
 use super::session_replies::{ReplyMessage, ReplyResources};
 use super::session_stream::ReplyStream;
+use crate::tuning::{MAX_SESSION_IN_FLIGHT, MAX_SESSION_WAITING};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{Caller, MessageReader};
 use kvorum_platform::{FutureSet, task};
@@ -41,13 +42,6 @@ use kvorum_protocol::v1::{SessionReply, SessionRequest};
 use kvorum_requests::admission::{RequestAdmission, delegated_user};
 use kvorum_requests::request_kind;
 use kvorum_types::{Error, Result};
-
-/// The maximum number of a session's ordinary requests, including those whose replies are unread.
-const MAX_IN_FLIGHT: usize = 1024;
-/// The maximum number of a session's requests that wait for events, including those whose replies are unread.
-/// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
-/// the session has to delay them.
-const MAX_WAITING: usize = 16 * 1024;
 
 struct ServedSession {
     core: Arc<NodeLifecycle>,
@@ -64,7 +58,7 @@ struct ServedSession {
 
 /// Allows a request to start.
 struct RequestTicket {
-    /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
+    /// Counts the request towards `MAX_SESSION_IN_FLIGHT` or `MAX_SESSION_WAITING` until its reply is sent.
     slot: OwnedSemaphorePermit,
     memory: RequestMemory,
 }
@@ -82,7 +76,7 @@ struct UnstartedRequests {
 
 impl UnstartedRequests {
     fn new(requests: IntoIter<SessionRequest>) -> Self {
-        let tickets = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
+        let tickets = Vec::with_capacity(requests.len().min(MAX_SESSION_IN_FLIGHT));
         Self { requests, tickets }
     }
 
@@ -142,8 +136,8 @@ pub fn serve(
         memory: SessionMemory::new(core.memory.clone()),
         core,
         caller,
-        in_flight_slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
-        waiting_slots: Arc::new(Semaphore::new(MAX_WAITING)),
+        in_flight_slots: Arc::new(Semaphore::new(MAX_SESSION_IN_FLIGHT)),
+        waiting_slots: Arc::new(Semaphore::new(MAX_SESSION_WAITING)),
         tasks: TaskTracker::new(),
         replies,
     });

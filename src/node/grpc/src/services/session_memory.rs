@@ -22,10 +22,9 @@ use futures::FutureExt;
 use prost::Message;
 use tonic::Status;
 
-use super::session_replies::MAX_REPLIES;
-use kvorum_gateway::{
-    KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
-};
+use crate::tuning::{MAX_INLINE_DECODED_BYTES, MAX_REPLIES, SESSION_MEMORY_TIMEOUT};
+use kvorum_gateway::tuning::STREAM_WINDOW_BYTES;
+use kvorum_gateway::{KVORUM_DIALECT, MessageReader, decode_request, decode_request_into, status};
 use kvorum_memory::{
     CallMemory, MemoryAccount, MemoryLimit, OwnWork, Purpose, REQUEST_COPIES, Reservation,
 };
@@ -37,10 +36,6 @@ use kvorum_requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_types::{Error, Result, limits};
 
 const PATH: &str = "/kvorum.v1.Kv/Session";
-/// A session ends if it has to wait longer than this for the memory for a message.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message whose structs need more memory than this is decoded on a thread for blocking work.
-const MAX_INLINE_DECODED_BYTES: usize = 2 * 1024 * 1024;
 
 pub struct SessionMemory {
     limit: Arc<MemoryLimit>,
@@ -135,7 +130,7 @@ impl SessionMemory {
         let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
         memory.shrink_to(allocated_bytes);
         let _window = self.reserve_window()?;
-        let grown = Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT));
+        let grown = Box::pin(memory.grow_within(missing_bytes, SESSION_MEMORY_TIMEOUT));
         grown.await.map_err(status)
     }
 

@@ -10,15 +10,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::session_memory::ResponseMemory;
+use crate::tuning::{MAX_REPLIES, MAX_REPLIES_BYTES};
 use kvorum_gateway::{FRAME_HEADER_BYTES, finish_frame};
 
 use kvorum_protocol::v1::SessionReply;
 use kvorum_types::limits;
 
-/// The maximum number of replies in a message.
-pub const MAX_REPLIES: usize = 128;
-/// The maximum size of a message with several replies. A larger reply is sent alone.
-const MAX_BYTES: usize = 256 * 1024;
 /// The number of the field `SessionReplies.replies`.
 const REPLIES_FIELD: u32 = 1;
 /// The maximum size of the field number and the length before a reply.
@@ -48,7 +45,8 @@ impl<T> Default for ReplyMessage<T> {
 
 impl<T> ReplyMessage<T> {
     fn has_capacity(&self, replies: usize, size_bytes: usize) -> bool {
-        self.held.len() + replies <= MAX_REPLIES && self.frame.len() + size_bytes <= MAX_BYTES
+        self.held.len() + replies <= MAX_REPLIES
+            && self.frame.len() + size_bytes <= MAX_REPLIES_BYTES
     }
 
     /// Removes and returns all replies, if there are any.
@@ -135,7 +133,7 @@ mod tests {
 
     #[test]
     fn messages_are_limited_in_count_and_size_and_have_the_generated_encoding() {
-        let replies = replies(&[&[200; MAX_REPLIES + 2][..], &[MAX_BYTES, 0]].concat());
+        let replies = replies(&[&[200; MAX_REPLIES + 2][..], &[MAX_REPLIES_BYTES, 0]].concat());
         let mut rest = &replies[..];
         for (message, count) in messages(&replies).into_iter().zip([MAX_REPLIES, 2, 1, 1]) {
             assert_contains(message, rest.split_off(..count).expect("enough replies"));
@@ -145,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_message_is_appended_as_a_whole_or_not_at_all() {
-        let replies = replies(&[1, 2, 3, MAX_BYTES]);
+        let replies = replies(&[1, 2, 3, MAX_REPLIES_BYTES]);
         let [mut first, small, large] =
             [0..1, 1..3, 3..4].map(|part| messages(&replies[part]).remove(0));
         assert!(first.append(small).is_none());

@@ -1,7 +1,6 @@
 //! The stream of messages that a session sends to its client.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
@@ -9,10 +8,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::session_replies::ReplyMessage;
+use crate::tuning::SESSION_PROGRESS_INTERVAL;
 use kvorum_gateway::FRAME_HEADER_BYTES;
 
-/// While a large message arrives, the session sends empty ones. They tell the client that a slow link still works.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; FRAME_HEADER_BYTES]);
 
 /// The side of a session that sends its replies.
@@ -58,13 +56,13 @@ impl ReplyStream {
     }
 }
 
-/// Waits until parts of requests have been arriving for [`PROGRESS_INTERVAL`].
+/// Waits until parts of requests have been arriving for [`SESSION_PROGRESS_INTERVAL`].
 async fn wait_for_slow_request(progress: &Notify, since: &mut Option<Instant>) {
     loop {
         progress.notified().await;
         let now = Instant::now();
         let first_part_at = *since.get_or_insert(now);
-        if now - first_part_at >= PROGRESS_INTERVAL {
+        if now - first_part_at >= SESSION_PROGRESS_INTERVAL {
             *since = Some(now);
             return;
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -21,6 +20,7 @@ use kvorum_gateway::{
     frame,
 };
 
+use crate::tuning::HEALTH_INTERVAL;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::{DESCRIPTORS, convert};
 use kvorum_types::{Error, Result};
@@ -28,7 +28,6 @@ use kvorum_types::{Error, Result};
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 /// The reflection service keeps the buffer of its largest response.
 const REFLECTION_BYTES: usize = 512 * 1024;
-const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 

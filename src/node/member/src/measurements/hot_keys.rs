@@ -11,11 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// The counts cover the current minute, and this many before it.
-pub const EARLIER_MINUTES: u64 = 4;
-/// A longer key is counted under its beginning.
-pub const SAMPLED_KEY_BYTES: usize = 256;
-const SAMPLES_PER_MINUTE: usize = 512;
+use crate::tuning::{EARLIER_MINUTES, SAMPLED_KEY_BYTES, SAMPLES_PER_MINUTE};
+
 const MINUTE_MS: u64 = 60_000;
 
 /// The samples of a node.

@@ -5,12 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::traffic::HISTORY_S;
-
-/// The maximum number of consumers and indexes with a history on one node.
-const MAX_SOURCES: usize = 1_000;
-/// The minimum time between two measurements that are kept.
-const MIN_SPACING_MS: u64 = 2_000;
+use crate::tuning::{MAX_LAG_SOURCES, MIN_LAG_SPACING_MS, TRAFFIC_HISTORY_S};
 
 /// A reader of the changelog.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -40,13 +35,14 @@ impl LagHistory {
         if seconds.is_nan() {
             return;
         }
-        let is_recent = |point: &LagPoint| point.unix_ms.abs_diff(unix_ms) <= HISTORY_S * 1000;
+        let is_recent =
+            |point: &LagPoint| point.unix_ms.abs_diff(unix_ms) <= TRAFFIC_HISTORY_S * 1000;
         let mut all = self.0.lock();
 
         // Make room for a new source, by forgetting those without recent measurements.
         if !all.contains_key(&source) {
             all.retain(|_, points| points.back().is_some_and(is_recent));
-            if all.len() >= MAX_SOURCES {
+            if all.len() >= MAX_LAG_SOURCES {
                 return;
             }
         }
@@ -54,7 +50,7 @@ impl LagHistory {
         let points = all.entry(source).or_default();
         points.retain(is_recent);
         if let Some(last) = points.back()
-            && unix_ms < last.unix_ms + MIN_SPACING_MS
+            && unix_ms < last.unix_ms + MIN_LAG_SPACING_MS
         {
             return;
         }
@@ -84,8 +80,8 @@ mod tests {
     fn the_history_is_bounded() {
         let history = LagHistory::default();
         let source = |number: usize| LagSource::Consumer(number.to_string());
-        (0..2 * MAX_SOURCES).for_each(|number| history.record(source(number), 0, 1.0, 1.0));
-        assert_eq!(history.since(0).len(), MAX_SOURCES);
+        (0..2 * MAX_LAG_SOURCES).for_each(|number| history.record(source(number), 0, 1.0, 1.0));
+        assert_eq!(history.since(0).len(), MAX_LAG_SOURCES);
         (1..=3_600).for_each(|second| history.record(source(0), second * 1000, 0.5, 2.0));
         history.record(source(5_000), 3_600_000, 1.0, 1.0);
         let lengths: Vec<usize> = history.since(0).values().map(Vec::len).collect();

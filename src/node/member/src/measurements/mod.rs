@@ -9,4 +9,4 @@ mod lag;
 pub use commits::RunningCommits;
 pub use kvorum_replica::clocks::now_unix_ms;
 pub use lag::{LagHistory, LagPoint, LagSource};
-pub use traffic::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval, TrafficRecorder};
+pub use traffic::{TrafficClass, TrafficInterval, TrafficRecorder};

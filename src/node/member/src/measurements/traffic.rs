@@ -10,16 +10,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// How long nodes keep their measurements.
-pub const HISTORY_S: u64 = 15 * 60;
-pub const INTERVAL_MS: u64 = 2_000;
-const MAX_INTERVALS: usize = (HISTORY_S * 1000 / INTERVAL_MS) as usize;
+use crate::tuning::{OVERLOAD_MS, TRAFFIC_HISTORY_S, TRAFFIC_INTERVAL_MS};
+
+const MAX_INTERVALS: usize = (TRAFFIC_HISTORY_S * 1000 / TRAFFIC_INTERVAL_MS) as usize;
 /// There are four buckets for each power of two, from 4 µs to about a minute.
 const BUCKETS: usize = 96;
 const CLASSES: usize = TrafficClass::Failed as usize + 1;
-
-/// How long a node counts as overloaded after it has rejected requests.
-const OVERLOAD_MS: u64 = 10_000;
 
 /// A class of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,7 +54,7 @@ impl TrafficInterval {
     }
 
     pub fn per_s(&self, class: TrafficClass) -> f64 {
-        f64::from(self.counts[class as usize]) * 1000.0 / INTERVAL_MS as f64
+        f64::from(self.counts[class as usize]) * 1000.0 / TRAFFIC_INTERVAL_MS as f64
     }
 
     /// Returns whether the interval is recent, and has more than one rejected request per second.
@@ -148,11 +144,11 @@ impl TrafficRecorder {
 
     /// Closes the current interval if it has ended. Concurrent requests may be counted in either interval.
     fn advance(&self, now_unix_ms: u64) {
-        let start_unix_ms = now_unix_ms - now_unix_ms % INTERVAL_MS;
+        let start_unix_ms = now_unix_ms - now_unix_ms % TRAFFIC_INTERVAL_MS;
         // Another thread may have read the clock a moment later. A larger difference means that the clock was set back.
         let is_current = || {
             let open_since = self.start_unix_ms.load(Relaxed);
-            (start_unix_ms..=start_unix_ms + INTERVAL_MS).contains(&open_since)
+            (start_unix_ms..=start_unix_ms + TRAFFIC_INTERVAL_MS).contains(&open_since)
         };
         if is_current() {
             return;

@@ -29,7 +29,6 @@ pub(crate) mod vote_queries;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -38,17 +37,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::leadership::leading_token;
 use crate::membership::has_majority;
+use crate::tuning::{CONFIRMATION_HEDGE_DELAY, READ_APPLY_TIMEOUT};
 use crate::{Group, LeaderId, LeaderToken, ReadIndex};
 use kvorum_platform::FutureSet;
 use kvorum_shard::ShardState;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
 use vote_queries::{CarriedVotes, VoteReply};
-
-/// The longest time a read waits for committed entries to be applied.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// A voter that the majority doesn't need is asked only if the others have not confirmed the leader within this time.
-const HEDGE_DELAY: Duration = Duration::from_millis(5);
 
 /// An answer of a leader, which may have counted the receiver as a part of its majority.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -140,7 +135,7 @@ impl Group {
         let index = self.confirm(view, None, carried).await?;
 
         if self.applied_index() < index {
-            self.wait_applied(index, READ_TIMEOUT).await?;
+            self.wait_applied(index, READ_APPLY_TIMEOUT).await?;
         }
         Ok(ReadIndex { token, index })
     }
@@ -238,7 +233,7 @@ impl Group {
     }
 
     /// Asks the other voters for their votes, until they form a majority with `supporters`. Begins with as few as
-    /// possible, and asks the others after [`HEDGE_DELAY`].
+    /// possible, and asks the others after [`CONFIRMATION_HEDGE_DELAY`].
     async fn ask_voters(
         &self,
         view: &LeaderView,
@@ -282,7 +277,7 @@ impl Group {
             counted.push(voter);
         }
 
-        let hedge_at = Instant::now() + HEDGE_DELAY;
+        let hedge_at = Instant::now() + CONFIRMATION_HEDGE_DELAY;
         loop {
             let reply = if spare_voters.is_empty() {
                 replies.next().await

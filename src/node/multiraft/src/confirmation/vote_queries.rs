@@ -16,13 +16,11 @@ use tokio::sync::{Semaphore, SetOnce};
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
+use crate::tuning::MAX_VOTE_QUERIES;
 use crate::{Group, LeaderId};
 use kvorum_platform::Gathering;
 use kvorum_platform::task::SharedTask;
 use kvorum_types::{NodeId, Result, ShardId, codec};
-
-/// The limit for the unanswered messages to one node. Further callers share the next message.
-const MAX_IN_FLIGHT: usize = 2;
 
 /// The votes of the requested shards. A shard without a running replica is missing.
 pub type Votes = BTreeMap<ShardId, LeaderId>;
@@ -102,7 +100,7 @@ struct PeerQueries {
 impl Default for PeerQueries {
     fn default() -> Self {
         Self {
-            in_flight: Semaphore::new(MAX_IN_FLIGHT),
+            in_flight: Semaphore::new(MAX_VOTE_QUERIES),
             next: Mutex::default(),
             senders: SharedTask::default(),
             gathering: Gathering::default(),

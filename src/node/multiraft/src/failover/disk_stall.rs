@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
+use crate::tuning::HEALTHIER_FACTOR;
 use kvorum_rows::pending_operations::OverdueOperation;
-
-/// A node is healthier than another one if its stall time is shorter by this factor.
-const HEALTHIER_FACTOR: u32 = 4;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct DiskStall {

@@ -11,12 +11,10 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::sleep;
 
 use crate::registry::GroupRegistry;
+use crate::tuning::MAX_PRE_VOTES;
 use crate::{Group, hibernation};
 use kvorum_platform::task;
 use kvorum_types::{Error, NodeId, Result, ShardId};
-
-/// After this many pre-votes, the election is left to Raft's timer.
-const MAX_ATTEMPTS: u32 = 8;
 
 /// Starts elections in the groups that `failed` leads: at once if a group is needed, and otherwise spread over time.
 pub(super) fn replace_leaders(registry: &GroupRegistry, failed: NodeId) {
@@ -73,7 +71,7 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     // The pauses grow with each attempt, and leave a turn for every other voter.
     let step = group.env.timing.heartbeat / 10;
     sleep(step * turn as u32).await;
-    for attempt in 1..=MAX_ATTEMPTS {
+    for attempt in 1..=MAX_PRE_VOTES {
         // A pre-vote changes no vote. So if the vote has changed, a real election has begun, which another attempt
         // would interrupt.
         let has_begun = core.metrics.borrow_watched().vote != vote;

@@ -15,15 +15,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::Group;
 use crate::core::Env;
-use crate::leader_transfer::TRANSFER_LAG_ENTRIES;
 use crate::membership::has_majority;
 use crate::registry::GroupRegistry;
+use crate::tuning::{MAX_WOKEN_GROUPS, TRANSFER_LAG_ENTRIES};
 use kvorum_disk_policy::DiskPressure;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{NodeId, ShardId};
-
-/// The maximum number of hibernating groups that are woken for a transfer in each round.
-const MAX_WOKEN_GROUPS: usize = 25;
 
 /// The groups whose leaders on this node are giving way.
 #[derive(Default)]

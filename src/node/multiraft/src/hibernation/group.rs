@@ -23,12 +23,8 @@ use super::table::{HibernatingRole, HibernationTable};
 use crate::Group;
 use crate::core::RaftCore;
 use crate::leadership::leading_token;
+use crate::tuning::{BACKGROUND_SHARE, MANY_AWAKE};
 use kvorum_types::NodeId;
-
-/// A group hibernates only if it was not used in the background for `hibernate_after / BACKGROUND_SHARE`.
-const BACKGROUND_SHARE: u32 = 10;
-/// If more replicas than this are awake on a node, they hibernate sooner.
-const MANY_AWAKE: usize = 50;
 
 /// The state of a group that could hibernate, as its leader sees it.
 pub struct IdleState {

@@ -32,12 +32,10 @@ use crate::Group;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
+use crate::tuning::MAX_GROUPS_PER_MESSAGE;
 use kvorum_platform::task;
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
-
-/// The maximum number of groups that start to hibernate with one message.
-pub const MAX_GROUPS_PER_MESSAGE: usize = 512;
 
 /// A group whose leader has turned off its timers, and whose followers have yet to agree.
 pub struct PreparingGroup {

@@ -54,14 +54,12 @@ use super::Timing;
 use super::core::Env;
 use crate::failover::GiveWay;
 use crate::registry::GroupRegistry;
+use crate::tuning::{ELECTION_INTERVAL, MAX_GROUPS_PER_MESSAGE};
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task;
 use kvorum_types::codec;
 use kvorum_types::{NodeId, Result, ShardId};
 use messages::{HibernationReply, HibernationRequest};
-
-/// The average interval at which a node starts elections if many groups need a leader.
-pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs the timers of all groups, lets idle groups hibernate, and wakes the groups of failed nodes, until the node
 /// stops.
@@ -106,7 +104,7 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
         // Send the heartbeats of the leaders that are awake, and turn off the timers of those that are idle.
         for group in awake {
             group.fire_timer();
-            if preparing.len() < leader::MAX_GROUPS_PER_MESSAGE
+            if preparing.len() < MAX_GROUPS_PER_MESSAGE
                 && let Some(state) = group.hibernate_as_leader()
             {
                 preparing.push(leader::PreparingGroup { group, state });

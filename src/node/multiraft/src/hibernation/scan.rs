@@ -2,18 +2,13 @@
 //! times a second would take most of the CPU time of an idle node.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::table::HibernationTable;
 use crate::Group;
 use crate::registry::GroupRegistry;
-
-/// How often a [`GroupScan`] returns all replicas.
-const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a replica stays active after it has begun to hibernate, so that periodic tasks see its last changes.
-const STAYS_ACTIVE: Duration = Duration::from_secs(2);
+use crate::tuning::{FULL_SCAN_INTERVAL, STAYS_ACTIVE};
 
 /// Selects the replicas that a periodic task checks. Usually, these are the active replicas: those that are awake,
 /// serve reads, lack a leader, have diverged, or are disputed or frozen.

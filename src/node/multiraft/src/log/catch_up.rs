@@ -23,13 +23,11 @@ use tokio::time::{Duration, Instant};
 use crate::core::Env;
 use crate::health::RecentHeartbeats;
 use crate::registry::GroupRegistry;
+use crate::tuning::LAG_FACTOR;
 use crate::{Group, TypeConfig};
 use kvorum_raft_log::INDEX_BYTES_PER_ENTRY;
 use kvorum_rows::mvcc;
 use kvorum_types::{NodeId, ShardId};
-
-/// A replica that counts as up to date lags by less than this multiple of `Timing::health_limit`.
-const LAG_FACTOR: u32 = 3;
 
 /// The backlogs of all groups of a node.
 #[derive(Default)]

@@ -11,16 +11,10 @@
 //!
 //! [LEDBAT]: https://www.rfc-editor.org/rfc/rfc6817
 
-use std::time::Duration;
-
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A write that takes longer than this counts as delayed.
-const TARGET_DURATION: Duration = Duration::from_millis(15);
-/// The ratio of a pause to its delay. A higher one costs the throughput of large writes, and a lower one delays small writes.
-const PAUSE_FACTOR: u32 = 8;
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+use crate::tuning::{CONGESTION_PAUSE_FACTOR, MAX_CONGESTION_PAUSE, TARGET_WRITE_DURATION};
 
 #[derive(Default, Debug)]
 pub(crate) struct DiskCongestion {
@@ -29,10 +23,10 @@ pub(crate) struct DiskCongestion {
 
 impl DiskCongestion {
     pub fn record_write(&self, began: Instant, ended: Instant) {
-        let Some(delay) = (ended - began).checked_sub(TARGET_DURATION) else {
+        let Some(delay) = (ended - began).checked_sub(TARGET_WRITE_DURATION) else {
             return;
         };
-        let pause = MAX_PAUSE.min(delay * PAUSE_FACTOR);
+        let pause = MAX_CONGESTION_PAUSE.min(delay * CONGESTION_PAUSE_FACTOR);
         let mut pause_end = self.pause_end.lock();
         *pause_end = pause_end.max(Some(ended + pause));
     }
@@ -45,6 +39,8 @@ impl DiskCongestion {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -54,7 +50,7 @@ mod tests {
             let began = Instant::now();
             let ended = began + Duration::from_millis(write_ms);
             congestion.record_write(began, ended);
-            congestion.record_write(ended - TARGET_DURATION, ended);
+            congestion.record_write(ended - TARGET_WRITE_DURATION, ended);
             let end = congestion.pause_end(ended)?;
             assert_eq!(congestion.pause_end(end), None);
             Some((end - ended).as_millis())

@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::reader::{Log, READ_BYTES};
+use super::reader::Log;
 use crate::storage::offline_replica::add_rows;
+use crate::tuning::LOG_READ_BYTES;
 use crate::{AppliedRecord, LogId};
 use kvorum_platform::task;
 use kvorum_rows::engine::{Family, Overlay, WriteBatch};
@@ -105,7 +106,7 @@ impl Log {
 
         while applied.index() < last {
             let next = applied.index() + 1;
-            let entries = self.read(next, last + 1, READ_BYTES)?;
+            let entries = self.read(next, last + 1, LOG_READ_BYTES)?;
             if entries.first().map(|entry| entry.log_id.index) != Some(next) {
                 return Err(Error::unavailable(format!(
                     "the log of shard {} has changed while its discarded entries were saved: retry",

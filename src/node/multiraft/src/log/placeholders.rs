@@ -20,15 +20,15 @@ use futures::Stream;
 use openraft::EntryPayload;
 use openraft::storage::EntryResponder;
 
-use super::LARGE_ENTRIES_BYTES;
-use super::reader::{Log, READ_BYTES};
+use super::reader::Log;
 use crate::TypeConfig;
+use crate::tuning::{LARGE_ENTRIES_BYTES, LOG_READ_BYTES};
 use kvorum_platform::BytePermit;
 use kvorum_raft_log::entry::{self, LogEntry, Payload};
 use kvorum_types::{Error, Result};
 
 /// The approximate size of the largest read: it ends with the entry of a transaction of 16 MiB.
-const MAX_READ_BYTES: u64 = READ_BYTES + 16 * 1024 * 1024;
+const MAX_READ_BYTES: u64 = LOG_READ_BYTES + 16 * 1024 * 1024;
 
 impl Log {
     /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
@@ -45,7 +45,7 @@ impl Log {
             }));
         }
 
-        let Some(mut entry) = self.read(index, index + 1, READ_BYTES)?.pop() else {
+        let Some(mut entry) = self.read(index, index + 1, LOG_READ_BYTES)?.pop() else {
             return Ok(None);
         };
         if matches!(entry.payload, EntryPayload::Normal(_)) {
@@ -57,7 +57,7 @@ impl Log {
     /// Returns the first entries from `start` up to but excluding `end`, or their placeholders if they are large.
     pub(super) fn read_for_follower(&self, start: u64, end: u64) -> Result<Vec<LogEntry>> {
         if !self.are_large(start, end) {
-            return self.read(start, end, READ_BYTES);
+            return self.read(start, end, LOG_READ_BYTES);
         }
         if let Some(error) = self.failed_load.get() {
             return Err(error.clone());
@@ -71,7 +71,7 @@ impl Log {
             };
             placeholders.push(placeholder);
             size_bytes += self.bytes_between(index, index + 1);
-            if size_bytes >= READ_BYTES {
+            if size_bytes >= LOG_READ_BYTES {
                 break;
             }
         }
@@ -148,7 +148,7 @@ impl Log {
                 if entries.len() == 0 {
                     drop(permit.take());
                     permit = self.reserve_for_apply(log_id.index, end).await;
-                    let loaded = self.read(log_id.index, end, READ_BYTES).map_err(io::Error::other)?;
+                    let loaded = self.read(log_id.index, end, LOG_READ_BYTES).map_err(io::Error::other)?;
                     entries = loaded.into_iter();
                 }
 

@@ -27,15 +27,10 @@ use super::catch_up::CatchUpLogs;
 use super::purge_steps::{change_files, purge};
 use crate::core::Env;
 use crate::registry::GroupRegistry;
+use crate::tuning::{CEILING_FACTOR, PURGE_RETRY_CHECKS};
 use crate::{Group, GroupScan, SegmentLog};
 use kvorum_platform::AlignedTimer;
 use kvorum_types::ShardId;
-
-/// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
-const RETRY_CHECKS: u32 = 10;
-/// A leader keeps the entries that a connected follower lacks, but only those in the newest
-/// `CEILING_FACTOR * log_keep_bytes` of the files.
-const CEILING_FACTOR: u64 = 4;
 
 /// Checks the logs of all groups periodically until the node shuts down.
 pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
@@ -136,7 +131,7 @@ impl PurgeSchedule {
         if is_due {
             *self = Self {
                 written_bytes,
-                checks_to_skip: RETRY_CHECKS,
+                checks_to_skip: PURGE_RETRY_CHECKS,
             };
         }
         is_due

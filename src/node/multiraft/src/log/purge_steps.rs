@@ -7,18 +7,15 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::Env;
+use crate::tuning::REGISTER_SNAPSHOT_TIMEOUT;
 use crate::{Group, SegmentLog, TypeConfig};
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
-
-/// The longest time to wait for openraft to register a snapshot before a purge.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Purges the log of each group up to and including its index, which the group must have applied. The groups share one
 /// sync of the engine, because each sync creates files. Failures are only logged: the next check repeats the purge.
@@ -86,7 +83,7 @@ impl Group {
             .await
             .map_err(|error| self.stopped(error))?;
         let registered = metrics.wait_until(|metrics| snapshot_index(metrics) >= index);
-        match tokio::time::timeout(SNAPSHOT_TIMEOUT, registered).await {
+        match tokio::time::timeout(REGISTER_SNAPSHOT_TIMEOUT, registered).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(self.stopped(error)),
             Err(_) => Err(self.stopped("openraft has not registered a snapshot in time")),

@@ -23,9 +23,6 @@ use kvorum_raft_log::{LogChange, LogSummary, SegmentLog};
 use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
 
-/// A read for replication ends as soon as its entries reach this total size in bytes.
-pub(super) const READ_BYTES: u64 = 2 * 1024 * 1024;
-
 /// The current contents of a log. Some entries may not be on disk yet.
 pub(crate) struct LogState {
     /// The last purged entry.

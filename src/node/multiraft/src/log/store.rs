@@ -22,10 +22,6 @@ use kvorum_raft_log::entry::{self, LogEntry, LogId};
 use kvorum_rows::engine::SharedEngine;
 use kvorum_types::{Error, Result, ShardId};
 
-/// The default size in bytes of a group's log cache. Entries that are not on disk yet stay in the cache, even
-/// if it exceeds this size.
-pub const DEFAULT_CACHE_BYTES: u64 = 4 * 1024 * 1024;
-
 pub struct LogStore {
     log: Arc<Log>,
     pub(crate) writer: Arc<LogWriter>,

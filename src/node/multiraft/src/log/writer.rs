@@ -30,15 +30,13 @@ use tokio::time::Instant;
 use super::congestion::DiskCongestion;
 use super::reader::Log;
 use crate::TypeConfig;
+use crate::tuning::LOG_RECORD_BYTES;
 use kvorum_platform::thread::{self, DedicatedThread, DelayCause, ThreadInbox, ThreadQueue};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, Result};
-
-/// No more writes are added to a record when its payloads have reached this size.
-const RECORD_BYTES: u64 = 8 * 1024 * 1024;
 
 /// What happens when a write is on disk, or has failed.
 pub(crate) enum WriteCompletion {
@@ -195,7 +193,7 @@ async fn run(
 
         // Take further writes until the queue is empty or the record is full.
         let mut is_stopping = false;
-        while record.size_bytes < RECORD_BYTES && !is_stopping {
+        while record.size_bytes < LOG_RECORD_BYTES && !is_stopping {
             match queue.try_recv() {
                 Some(WriterMessage::Write(changes, done)) => record.add(changes, done),
                 Some(WriterMessage::Stop) => is_stopping = true,

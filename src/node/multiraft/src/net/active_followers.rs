@@ -20,11 +20,9 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
+use crate::tuning::SPARE_PAUSE_ENTRIES;
 use kvorum_raft_log::entry::LogId;
 use kvorum_types::NodeId;
-
-/// After an entry that was not applied in time, no follower becomes spare for this number of entries.
-const PAUSE_ENTRIES: u64 = 16;
 
 /// The followers of one group. Its append streams share this value.
 pub(crate) struct ActiveFollowers {
@@ -79,7 +77,7 @@ impl ActiveFollowers {
     /// Spare followers get such an entry only after a timeout. The cause may last, as with a slow disk on the leader.
     /// Without a pause, each further entry would then wait for that timeout, too.
     pub(super) fn pause(&self, late_index: u64) {
-        self.state.lock().paused_until_index = late_index + PAUSE_ENTRIES;
+        self.state.lock().paused_until_index = late_index + SPARE_PAUSE_ENTRIES;
     }
 }
 

@@ -20,12 +20,10 @@ use openraft::raft::AppendError;
 use super::append_stream::{AppendRequest, AppendResult, decode_result, encode, unreachable};
 use crate::log::reader::Log;
 use crate::transport::PeerConnection;
+use crate::tuning::MIN_PROBED_BYTES;
 use crate::{LogId, TypeConfig, Vote};
-use kvorum_disk_policy::budget::SMALL_APPEND_BYTES;
+use kvorum_disk_policy::tuning::SMALL_APPEND_BYTES;
 use kvorum_types::ShardId;
-
-/// A smaller request is not worth further round trips.
-const MIN_PROBED_BYTES: u64 = 8 * 1024;
 
 /// Asks a follower which entries it has.
 pub(super) struct LogProber<'a> {

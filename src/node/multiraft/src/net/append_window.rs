@@ -13,12 +13,9 @@ use std::collections::VecDeque;
 
 use super::append_stream::AppendRequest;
 use super::send_times::{SentEntries, SentPosition};
-use crate::transport;
+use crate::tuning::{APPEND_WINDOW_BYTES, APPEND_WINDOW_REQUESTS};
 use kvorum_platform::BytePermit;
 use kvorum_raft_log::entry::LogId;
-
-/// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
-const WINDOW_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct AppendWindow {
@@ -63,7 +60,7 @@ impl AppendWindow {
     }
 
     pub fn has_capacity(&self) -> bool {
-        self.in_flight.len() < transport::APPEND_WINDOW && self.in_flight_bytes < WINDOW_BYTES
+        self.in_flight.len() < APPEND_WINDOW_REQUESTS && self.in_flight_bytes < APPEND_WINDOW_BYTES
     }
 
     /// Returns `request` if it must be sent now, and holds it otherwise. A previously held request is dropped

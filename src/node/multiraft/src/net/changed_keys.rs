@@ -22,19 +22,14 @@ use openraft::EntryPayload;
 use super::snapshot_protocol::EarlierRange;
 use crate::AppliedRecord;
 use crate::log::reader::Log;
+use crate::tuning::{CHANGED_KEYS_READ_BYTES, MAX_CHANGED_KEYS_BYTES, MAX_EARLIER_SNAPSHOTS};
 use kvorum_platform::task;
 use kvorum_rows::engine::Family;
 use kvorum_shard::EntrySummary;
 use kvorum_types::Result;
 
-/// The memory for the keys that have changed since one snapshot. With more changes, all ranges are compared.
-const MAX_KEYS_BYTES: usize = 8 * 1024 * 1024;
 /// The approximate memory for a key in a set, apart from its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
-/// The log is read for at most this many earlier snapshots. Ranges from any others are compared instead of skipped.
-const MAX_EARLIER_SNAPSHOTS: usize = 4;
-/// The size of the entries that are in memory at a time.
-const READ_BYTES: u64 = 1024 * 1024;
 
 /// The keys that have changed between earlier snapshots and the one that is being sent.
 pub(super) struct ChangedKeys {
@@ -104,7 +99,7 @@ fn read_written_keys(log: &Log, after: u64, through: u64) -> Result<Option<BTree
     let mut keys_bytes = 0;
     let mut next_index = after + 1;
     while next_index <= through {
-        let entries = log.read(next_index, through + 1, READ_BYTES)?;
+        let entries = log.read(next_index, through + 1, CHANGED_KEYS_READ_BYTES)?;
         let first_index = entries.first().map(|first| first.log_id.index);
         if first_index != Some(next_index) {
             return Ok(None);
@@ -122,7 +117,7 @@ fn read_written_keys(log: &Log, after: u64, through: u64) -> Result<Option<BTree
                     keys_bytes += key.len() + KEY_OVERHEAD_BYTES;
                 }
             }
-            if summary.changes_range || keys_bytes > MAX_KEYS_BYTES {
+            if summary.changes_range || keys_bytes > MAX_CHANGED_KEYS_BYTES {
                 return Ok(None);
             }
         }

@@ -9,22 +9,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
+use crate::tuning::{
+    CALLER_REPORTED_FOR, COPY_REPORTED_FOR, FOUNDING_PERIOD, MAX_REPORTED_CALLERS,
+};
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord};
 
-/// A copy stops as soon as it is detected. It is reported for this long, so that monitoring notices it.
-const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
-/// Nodes try to reconnect about once per second. After this time, a caller has stopped or given up.
-const CALLER_REPORTED_FOR: Duration = Duration::from_secs(15);
-/// If a node of another cluster calls this soon after this process has created a cluster, this node has taken the place
-/// of a lost member. The caller is then reported until this node stops, even if the caller stops first.
-const FOUNDING_PERIOD: Duration = Duration::from_secs(60);
-const MAX_CALLERS: usize = 64;
 const MAX_ADDRESS_CHARS: usize = 300;
 
 /// Returns the random number that distinguishes this process from processes on copies of its data directory.
@@ -161,7 +155,7 @@ impl IdentityConflicts {
             if known.reported != ReportedUntil::Shutdown {
                 known.reported = reported;
             }
-        } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
+        } else if callers.len() < MAX_REPORTED_CALLERS && Some(cluster) != self.predecessor {
             let address = shortened(address);
             callers.insert((cluster, node), ForeignCaller { address, reported });
         }

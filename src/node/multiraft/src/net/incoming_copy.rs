@@ -5,19 +5,16 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::received_ranges::ReceivedRanges;
 use crate::core::Env;
 use crate::registry::GroupRegistry;
 use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::staged_ranges;
+use crate::tuning::{STAGED_CHECK_INTERVAL, STAGED_TTL};
 use kvorum_platform::AlignedTimer;
 use kvorum_types::{Result, ShardId};
-
-/// The staged ranges of a replica that applies the log again are discarded this long after the last call of a sender.
-const STAGED_TTL: Duration = Duration::from_secs(15 * 60);
-const STAGED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of a replica between the calls of a sender.
 pub(crate) struct IncomingCopy {

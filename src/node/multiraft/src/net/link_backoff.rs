@@ -7,16 +7,7 @@
 
 use std::time::Duration;
 
-/// With this many halvings, the largest range of 64 MiB has [`MIN_RANGE_BYTES`].
-const MAX_LEVEL: u32 = 13;
-/// A range of this size needs half a second at 128 kbit/s. Smaller ones would mostly wait for their round trip and sync.
-const MIN_RANGE_BYTES: u64 = 8 * 1024;
-/// One halving is undone after this many quick ranges. If the larger range is then lost, it has cost at most an eighth of
-/// what these ranges have delivered.
-const QUICK_RANGES: u32 = 16;
-/// The longest time for which either side of a copy waits for the other. The largest range needs this long at 0.9 Mbit/s.
-/// On slower links, it times out, and the ranges shrink.
-pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+use crate::tuning::{MAX_COPY_TIMEOUT, MAX_RANGE_HALVINGS, MIN_RANGE_BYTES, QUICK_RANGES};
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct LinkBackoff {
@@ -34,12 +25,12 @@ impl LinkBackoff {
     }
 
     pub fn timeout(self, usual: Duration) -> Duration {
-        usual.saturating_mul(1 << self.level).min(MAX_TIMEOUT)
+        usual.saturating_mul(1 << self.level).min(MAX_COPY_TIMEOUT)
     }
 
     pub fn record_interruption(&mut self) {
         *self = Self {
-            level: MAX_LEVEL.min(self.level + 1),
+            level: MAX_RANGE_HALVINGS.min(self.level + 1),
             quick_ranges: 0,
         };
     }
@@ -70,10 +61,10 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut link = LinkBackoff::default();
         (0..100).for_each(|_| link.record_interruption());
-        (0..100).for_each(|_| link.record_range(MAX_TIMEOUT / 2, second));
+        (0..100).for_each(|_| link.record_range(MAX_COPY_TIMEOUT / 2, second));
         assert_eq!(link.range_bytes(64 << 20), MIN_RANGE_BYTES);
-        assert_eq!(link.timeout(second), MAX_TIMEOUT);
-        (0..MAX_LEVEL * QUICK_RANGES).for_each(|_| link.record_range(second / 10, second));
+        assert_eq!(link.timeout(second), MAX_COPY_TIMEOUT);
+        (0..MAX_RANGE_HALVINGS * QUICK_RANGES).for_each(|_| link.record_range(second / 10, second));
         assert_eq!(link, LinkBackoff::default());
     }
 
@@ -82,8 +73,8 @@ mod tests {
         let usual_timeout = Duration::from_secs(2);
         for bytes_per_s in (10..30).flat_map(|shift| [2_u64 << shift, 3 << shift]) {
             let mut link = LinkBackoff::default();
-            (0..MAX_LEVEL).for_each(|_| link.record_interruption());
-            for _ in 0..=MAX_LEVEL * QUICK_RANGES {
+            (0..MAX_RANGE_HALVINGS).for_each(|_| link.record_interruption());
+            for _ in 0..=MAX_RANGE_HALVINGS * QUICK_RANGES {
                 let took = Duration::from_millis(1000 * link.range_bytes(64 << 20) / bytes_per_s);
                 assert!(
                     took <= link.timeout(usual_timeout) / 2,

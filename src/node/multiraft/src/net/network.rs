@@ -30,13 +30,10 @@ use super::send_times::LogPositions;
 use super::snapshot_sender::SnapshotSender;
 use crate::log::reader::Log;
 use crate::transport::{CallError, FrameKind, PeerLink, Transport};
+use crate::tuning::APPEND_STALL_FACTOR;
 use crate::{LogId, SnapshotData, TypeConfig};
 use kvorum_types::codec;
 use kvorum_types::{NodeId, ShardId};
-
-/// How long an append stream waits for a response before it fails, as a multiple of openraft's soft timeout.
-/// The factor is large because a follower syncs the entries to disk before it responds.
-const STALL_FACTOR: u32 = 8;
 
 /// Creates the clients of one replica.
 #[derive(Clone)]
@@ -182,7 +179,7 @@ impl PeerNetwork {
         async_stream::try_stream! {
             let Some(mut first) = input.next().await else { return };
             let connection = self.link.connection(option.soft_ttl()).await.map_err(unreachable)?;
-            let stall = option.soft_ttl() * STALL_FACTOR;
+            let stall = option.soft_ttl() * APPEND_STALL_FACTOR;
             let log = Arc::clone(&self.local.log);
 
             // Remove the entries that the follower has from the first request. If it would reject the request, give this

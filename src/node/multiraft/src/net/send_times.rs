@@ -22,22 +22,9 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::active_followers::ActiveFollowers;
 use crate::ApplyProgress;
 use crate::storage::needed_index::AwaitedIndexes;
+use crate::tuning;
 use kvorum_raft_log::entry::LogId;
 use kvorum_types::NodeId;
-
-/// How long to hold a request that only has a new commit index, unless a read on the follower waits for it.
-const COMMIT_HOLD: Duration = Duration::from_millis(2);
-/// How long to hold entries that nobody needs. The entries of a shard with busy workers are several milliseconds apart.
-const UNNEEDED_HOLD: Duration = Duration::from_millis(40);
-/// If the other replicas need longer than this for a small entry, a spare follower gets it, too.
-const HEDGE_DELAY: Duration = Duration::from_millis(5);
-/// Larger entries need longer. They also show that the leader is busy, and reads its responses late.
-const HEDGE_DELAY_PER_KIB: Duration = Duration::from_micros(100);
-const MAX_HEDGE_DELAY: Duration = Duration::from_millis(20);
-/// A follower that lacks this many entries gets them immediately.
-const MAX_HELD_ENTRIES: usize = 16;
-/// The intended size of a batch. It is well below the size at which a request must wait for a permit for large entries.
-const BATCH_BYTES: usize = 512 * 1024;
 
 /// Positions in the leader's log.
 #[derive(Clone)]
@@ -79,11 +66,12 @@ pub(super) struct SpareLimits {
 impl SpareLimits {
     /// Returns the limits for entries of this size.
     fn new(entry_bytes: usize) -> Self {
-        let entry_kib = (entry_bytes.min(BATCH_BYTES) / 1024) as u32;
+        let entry_kib = (entry_bytes.min(tuning::APPEND_BATCH_BYTES) / 1024) as u32;
         Self {
-            due: Instant::now() + UNNEEDED_HOLD,
-            entries: MAX_HELD_ENTRIES.min(BATCH_BYTES / entry_bytes.max(1)),
-            hedge_delay: MAX_HEDGE_DELAY.min(HEDGE_DELAY + HEDGE_DELAY_PER_KIB * entry_kib),
+            due: Instant::now() + tuning::UNNEEDED_HOLD,
+            entries: tuning::MAX_HELD_ENTRIES.min(tuning::APPEND_BATCH_BYTES / entry_bytes.max(1)),
+            hedge_delay: tuning::MAX_ENTRY_HEDGE_DELAY
+                .min(tuning::ENTRY_HEDGE_DELAY + tuning::ENTRY_HEDGE_DELAY_PER_KIB * entry_kib),
         }
     }
 }
@@ -124,7 +112,9 @@ impl LogPositions {
                 .is_some_and(|index| *index > sent.commit_index)
         });
         // The hold ends with the timeout, too.
-        timeout_at(held_since + COMMIT_HOLD, is_awaited).await.ok();
+        timeout_at(held_since + tuning::COMMIT_HOLD, is_awaited)
+            .await
+            .ok();
     }
 
     /// Waits until a spare follower must get its next request.

@@ -14,14 +14,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::Group;
+use crate::tuning::KEEP_LOG_AFTER;
 use kvorum_types::{NodeId, ShardId};
-
-/// After the installation, the entries are released when the receiver has caught up, or has accepted none, for this long.
-const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display, Serialize, Deserialize)]
 pub enum CopyPhase {

@@ -28,10 +28,6 @@ use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange};
 
 kvorum_types::messages!(snapshot: (SnapshotRequest, OfferReply, CompareReply, SnapshotRange, openraft::raft::SnapshotResponse<crate::TypeConfig>));
 
-/// The maximum number of chunks that are buffered between the disk and the connection.
-pub(super) const CHUNKS_WAITING: usize = 4;
-pub(super) const MAX_RANGE_BYTES: u64 = 64 * 1024 * 1024;
-
 /// What a call of the `Snapshot` RPC asks for. `remaining_bytes` estimates the disk space for the next range, all later
 /// ones, and the installation.
 #[derive(Serialize, Deserialize)]

@@ -8,12 +8,10 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use crate::storage::snapshot::{SnapshotSource, SnapshotView};
 use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
 use crate::storage::snapshot_ranges::{RowChunk, RowPosition, SnapshotSpans};
+use crate::tuning::SNAPSHOT_CHUNK_BYTES;
 use crate::{AppliedRecord, LeaderId};
 use kvorum_platform::{thread, tunable};
 use kvorum_types::{Error, NodeId, Result};
-
-/// The approximate size of the chunks in which rows are sent.
-const CHUNK_BYTES: u64 = 256 * 1024;
 
 type ReadJob = Box<dyn FnOnce(&SnapshotView<'_>) + Send>;
 
@@ -77,7 +75,7 @@ impl SnapshotReader {
         end: RowPosition,
         max_bytes: u64,
     ) -> Result<RowChunk> {
-        let max_bytes = max_bytes.min(tunable("snapshot_chunk_bytes", CHUNK_BYTES));
+        let max_bytes = max_bytes.min(tunable("snapshot_chunk_bytes", SNAPSHOT_CHUNK_BYTES));
         self.run(move |snapshot| {
             snapshot
                 .spans

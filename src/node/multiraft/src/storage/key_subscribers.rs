@@ -4,11 +4,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::tuning::MAX_QUEUED_CHANGES;
 use kvorum_rows::engine::{Family, WriteBatch};
 use kvorum_rows::mvcc;
-
-/// Applying entries never waits for a subscriber. Instead, a subscription ends if it would have more unread changes.
-const MAX_QUEUED_CHANGES: usize = 100_000;
 
 #[derive(Clone, Debug)]
 pub struct KeyChange {

@@ -26,10 +26,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::records::AppliedRecord;
+use crate::tuning::READER_ENTRIES;
 use kvorum_types::NodeId;
-
-/// After a follower has asked for a read index, the changes in this many further entries are needed.
-const READER_ENTRIES: u64 = 256;
 
 /// The last time that a follower told its leader about its subscribers.
 #[derive(Clone, Copy)]

@@ -27,14 +27,11 @@
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
 use crate::keys::{self, NODE_GROUP, RecordKind};
+use crate::tuning::DELETION_BATCH_ROWS;
 use kvorum_rows::engine::{Durability, Engine, Family, View, WriteBatch};
 use kvorum_rows::mvcc::{self, ReplicaSpans, ShardRows};
 use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp, codec};
-
-/// The number of rows that are read for one batch of single deletions. This also limits the work of the engine, which
-/// may have to rewrite the rows between the deleted ones.
-const BATCH_ROWS: usize = 1024;
 
 /// Deletes all rows of a removed replica. Returns `false` if the deletion was cancelled.
 pub(crate) fn delete_rows(
@@ -192,7 +189,7 @@ fn delete_one_by_one(
         }
 
         let mut batch = WriteBatch::new();
-        for row in scan.by_ref().take(BATCH_ROWS) {
+        for row in scan.by_ref().take(DELETION_BATCH_ROWS) {
             let (key, _) = row?;
             if rows.contains(&key) {
                 batch.delete(rows.family, key);

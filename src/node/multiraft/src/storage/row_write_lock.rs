@@ -1,11 +1,8 @@
 //! The locks that order the writes to this node's rows. With them, garbage collection can briefly block all writes.
 
-use std::time::Duration;
-
 use parking_lot::{Mutex, RwLock};
 
-/// The maximum time that garbage collection waits for writes in progress.
-const PAUSE_TIMEOUT: Duration = Duration::from_millis(20);
+use crate::tuning::GC_PAUSE_TIMEOUT;
 
 #[derive(Default)]
 pub(crate) struct RowWriteLock {
@@ -29,7 +26,7 @@ impl RowWriteLock {
     /// Calls `act` while no rows change. Returns `None` without calling it if a snapshot is being installed,
     /// or if entries are applied for too long.
     pub fn exclude<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
-        let _nothing_is_applied = self.applying.try_write_for(PAUSE_TIMEOUT)?;
+        let _nothing_is_applied = self.applying.try_write_for(GC_PAUSE_TIMEOUT)?;
         let _nothing_is_installed = self.installing.try_write().ok()?;
         Some(act())
     }

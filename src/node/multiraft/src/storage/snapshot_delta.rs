@@ -20,14 +20,13 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, SnapshotSpans};
+use crate::tuning::DELTA_READ_BYTES;
 use kvorum_protocol::internal::v1::SnapshotRow;
 use kvorum_rows::engine::View;
 use kvorum_types::Result;
 
 /// The mean size of a block of small rows. Their hashes take a 64th of their size.
 const BLOCK_BYTES: u64 = 512;
-/// The approximate size of the rows that are in memory at a time.
-const READ_BYTES: u64 = 256 * 1024;
 
 pub(crate) fn row_bytes(row: &SnapshotRow) -> u64 {
     (row.key.len() + row.value.len()) as u64
@@ -66,7 +65,7 @@ impl RangeSummary {
 
         let mut end = start.clone();
         while end < limit && hasher.size_bytes < max_bytes {
-            let read_bytes = READ_BYTES.min(max_bytes - hasher.size_bytes);
+            let read_bytes = DELTA_READ_BYTES.min(max_bytes - hasher.size_bytes);
             let chunk = spans.read(view, &end, &limit, read_bytes)?;
             hasher.add(&chunk.rows);
             for row in &chunk.rows {
@@ -188,9 +187,9 @@ impl<'e> ReusedRows<'e> {
     pub fn next_before(&mut self, received: Option<&SnapshotRow>) -> Result<Option<SnapshotRow>> {
         // Refill the buffer from the base. This can take several chunks, because a chunk may have no reused row.
         while self.buffered.is_empty() && self.next < self.end && !self.cursor.has_ended() {
-            let mut chunk = self
-                .spans
-                .read(&*self.base, &self.next, &self.end, READ_BYTES)?;
+            let mut chunk =
+                self.spans
+                    .read(&*self.base, &self.next, &self.end, DELTA_READ_BYTES)?;
             // The cursor advances with each row. `retain` visits the rows once each, in order.
             chunk.rows.retain(|row| self.cursor.contains_next(row));
             self.buffered = chunk.rows.into();

@@ -12,15 +12,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
+use crate::tuning::MAX_CHUNK_READ_BYTES;
 use kvorum_protocol::internal::v1::SnapshotRow;
 use kvorum_rows::engine::{Engine, Family, View};
 use kvorum_rows::mvcc::{GcWatermark, ShardRows};
 use kvorum_rows::shard_history;
 use kvorum_shard::{ShardState, may_drop};
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, codec};
-
-/// The maximum size of the rows that are read for one chunk, including rows of other shards.
-const MAX_READ_BYTES: u64 = 16 * 1024 * 1024;
 
 /// A position among the rows of a snapshot, which are sorted by the number of their family, and then by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -228,7 +226,7 @@ impl SnapshotSpans {
                         value,
                     });
                 }
-                if chunk.size_bytes >= max_bytes || read_bytes >= MAX_READ_BYTES {
+                if chunk.size_bytes >= max_bytes || read_bytes >= MAX_CHUNK_READ_BYTES {
                     chunk.next = RowPosition {
                         family,
                         key: kvorum_types::key_after(&key),

@@ -5,11 +5,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use crate::tuning::MAX_CREDIT_BYTES;
 use kvorum_rows::engine::Engine;
-use kvorum_types::limits;
-
-/// Commands that write nothing leave their credit unused. This limits the burst that it can pay for.
-const MAX_CREDIT_BYTES: usize = limits::MAX_BATCH_BYTES;
 
 #[derive(Default)]
 pub struct StoreThrottle {

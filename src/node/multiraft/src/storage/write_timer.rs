@@ -3,12 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::tuning::SHORT_CALLS_PER_SAMPLE;
 use kvorum_platform::thread::cpu_time;
 use kvorum_rows::engine::ReadTier;
-
-/// Reading the CPU clock is a system call, so only one in this many short calls is measured. The number is odd, because a
-/// leader alternates between evaluating and applying.
-const SHORT_CALLS_PER_SAMPLE: u64 = 7;
 
 #[derive(Default)]
 pub struct WriteTimer {

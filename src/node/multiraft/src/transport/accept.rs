@@ -14,7 +14,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -25,19 +24,17 @@ use tokio::sync::mpsc::error::TrySendError;
 use tonic::{Status, Streaming};
 
 use super::call_class::{CallId, PeerCallClass};
-use super::call_runner::{CALLS_AT_A_TIME, CallRunner};
+use super::call_runner::CallRunner;
 use super::flow::FrameReassembler;
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
 use super::link::{PeerLink, superseded};
 use super::send_queue::{FramePriority, SendQueue, send_queue};
-use super::{APPEND_WINDOW, Initiator, Transport};
+use super::{Initiator, Transport};
+use crate::tuning::{APPEND_WINDOW_REQUESTS, CALLS_AT_A_TIME, HELLO_TIMEOUT};
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1::{Frame, Frames, Hello};
 use kvorum_types::{Error, NodeId};
-
-/// How long to wait for the Hello on a new connection.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, derive_more::From)]
 pub enum HandlerError {
@@ -278,7 +275,7 @@ impl FrameReader {
 
     /// Opens an append stream, and starts the task that sends its responses.
     fn open(&mut self, frame: &Frame) -> Result<(), Error> {
-        let (stream, requests) = mpsc::channel(APPEND_WINDOW);
+        let (stream, requests) = mpsc::channel(APPEND_WINDOW_REQUESTS);
         let call = frame.call;
         if self.appends.insert(call, stream).is_some() {
             return Err(Error::invalid(format!(
@@ -313,7 +310,7 @@ impl FrameReader {
                 Ok(())
             }
             Err(TrySendError::Full(_)) => Err(Error::invalid(format!(
-                "append stream {} has more than {APPEND_WINDOW} requests waiting",
+                "append stream {} has more than {APPEND_WINDOW_REQUESTS} requests waiting",
                 frame.call
             ))),
         }

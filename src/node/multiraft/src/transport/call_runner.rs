@@ -5,12 +5,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::call_class::PeerCallClass;
+use crate::tuning::{CALLS_AT_A_TIME, MAX_SHARED_CALL_BYTES};
 use kvorum_platform::task::{self, SharedTask};
-
-/// The maximum number of calls that a runner processes at the same time.
-pub const CALLS_AT_A_TIME: usize = 1024;
-/// Decoding a larger request would delay the calls that share its task.
-const MAX_SHARED_BYTES: usize = 128 * 1024;
 
 /// Frequent calls either end at once, in the task of their connection, or mostly wait, and share a task. Other calls can compute for a long time, and get their own.
 pub struct CallRunner {
@@ -41,7 +37,7 @@ impl CallRunner {
 
     /// Runs a call to its end, even if the runner is dropped meanwhile.
     pub fn run(&self, request_bytes: usize, call: impl Future<Output = ()> + Send + 'static) {
-        if self.shares_task && request_bytes <= MAX_SHARED_BYTES {
+        if self.shares_task && request_bytes <= MAX_SHARED_CALL_BYTES {
             self.shared.run_eagerly(call);
         } else {
             task::spawn(call);

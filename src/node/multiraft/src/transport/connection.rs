@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::frame::{FrameKind, frame, reply_result};
 use super::send_queue::{FramePriority, QueueClosed, SendQueue};
+use crate::tuning::MAX_URGENT_BYTES;
 use kvorum_protocol::internal::v1::Frame;
 use kvorum_types::{Error, NodeId};
 
@@ -40,9 +41,6 @@ impl From<CallError> for Error {
         }
     }
 }
-
-/// A larger call would delay heartbeats on a narrow link.
-const MAX_URGENT_BYTES: usize = 128 * 1024;
 
 type CallResult = Result<Bytes, Error>;
 

@@ -19,15 +19,12 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::frame::FrameKind;
+use crate::tuning::{MIN_WINDOW_BYTES, QUEUE_DELAY};
 use kvorum_protocol::internal::v1::Frame;
 use kvorum_types::{Error, Result};
 
-/// The window of an idle connection. With twice as much, a commit of 1 MiB misses its deadline at 2 Mbit/s.
-const MIN_WINDOW_BYTES: u64 = 32 * 1024;
 /// The minimum distance between two receipts, and the minimum size of a piece that is not the last one.
 pub const RECEIPT_BYTES: u64 = 16 * 1024;
-/// How long data may queue on the link.
-const QUEUE_DELAY: Duration = Duration::from_millis(50);
 
 /// A receipt that was requested, but has not arrived.
 struct ReceiptRequest {

@@ -16,7 +16,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -29,16 +28,12 @@ use super::link::{LinkState, PeerLink, superseded};
 use super::routes::LinkCall;
 use super::send_queue::send_queue;
 use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
+use crate::tuning::{DIRECT_BACKOFF, LINK_STABLE_AFTER};
 use kvorum_duplex::ReplyReader;
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1::Frames;
 use kvorum_types::{Error, NodeId, Result};
-
-/// The pauses between the attempts to replace a relayed connection with a direct one.
-const DIRECT_BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
-/// A direct connection that has lasted this long resets these pauses. So a flapping link is rarely used.
-const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) struct LinkDriver {
     pub link: Arc<PeerLink>,
@@ -307,7 +302,7 @@ impl LinkDriver {
                 next = self.leave_silent_route() => Ok(next),
                 next = self.return_to_direct_route(direct_backoff), if relay.is_some() => Ok(next),
             };
-            if relay.is_none() && began.elapsed() >= STABLE_AFTER {
+            if relay.is_none() && began.elapsed() >= LINK_STABLE_AFTER {
                 direct_backoff.reset();
             }
 

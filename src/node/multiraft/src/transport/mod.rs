@@ -50,6 +50,7 @@ pub(super) use routes::PeerChannel;
 pub(super) use stall_timer::StallTimer;
 
 use super::{AddressBook, Timing};
+use crate::tuning::MAX_RECORDED_FAILURES;
 use kvorum_protocol::internal::v1::{Frames, Hello};
 use kvorum_tls::Connector;
 use kvorum_types::{NodeId, Result};
@@ -59,13 +60,6 @@ use send_queue::QueuedMessages;
 /// The maximum size of a message between nodes. The node service must accept messages of this size. A log
 /// entry is never split, so an entry with the largest possible batch must fit into one message.
 pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
-/// The flow-control window of a stream between nodes.
-pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// The maximum number of unacknowledged requests in one append stream.
-pub(super) const APPEND_WINDOW: usize = 64;
-
-/// The limit for the remembered failures, so that connections from unknown nodes can't use up the memory.
-const MAX_RECORDED_FAILURES: usize = 1000;
 
 /// The node that has opened a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

@@ -10,16 +10,12 @@
 //! no reply, but a connection    the earlier process may still be running         must retry
 //! ```
 
-use std::time::Duration;
-
 use super::Transport;
 use crate::DuplicateNode;
+use crate::tuning::PROCESS_PROBE_TIMEOUT;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{Hello, ProbeRequest};
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
-
-/// This must be shorter than the time for which the other node waits for the reply to its Hello.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transport {
     /// Returns `Some` if the sender of `hello` is a copy of a node that is running, and records this conflict.
@@ -51,7 +47,7 @@ impl Transport {
         }
 
         // Ask who runs at the known address. A timeout counts as no reply.
-        let probe = tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known)).await;
+        let probe = tokio::time::timeout(PROCESS_PROBE_TIMEOUT, self.process_of(&known)).await;
         let Ok(Some(process_at_known_address)) = probe else {
             // While the connection to the earlier process is open, that process may only be slow to reply.
             if self.is_connected(from) {

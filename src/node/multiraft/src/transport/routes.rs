@@ -20,15 +20,13 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use super::{STREAM_WINDOW_BYTES, Transport};
+use super::Transport;
+use crate::tuning::{MAX_SUGGESTED_RELAYS, STREAM_WINDOW_BYTES};
 use kvorum_duplex::{FrameWriter, ReplyReader};
 use kvorum_protocol::relay::NODE_HEADER;
 use kvorum_tls::Connector;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};
-
-/// One relay is not enough, because it may have lost its own link since its last heartbeat.
-const MAX_SUGGESTED_RELAYS: usize = 3;
 
 const LINK_PATH: &str = "/kvorum.internal.v1.Node/Channel";
 

@@ -29,16 +29,9 @@ use tonic::Status;
 use super::flow::{FlowWindow, RECEIPT_BYTES};
 use super::frame::{FrameKind, frame_bytes};
 use super::stall_timer::StallTimer;
+use crate::tuning::{BULK_LANE_BYTES, LANE_FRAMES, MESSAGE_BYTES, MESSAGE_FRAMES};
 use kvorum_platform::{BytePermit, ByteSemaphore, Gathering};
 use kvorum_protocol::internal::v1::{Frame, Frames};
-
-/// Once a message has this size, no more frames are added to it.
-const MESSAGE_BYTES: usize = 1024 * 1024;
-const MESSAGE_FRAMES: usize = 1024;
-/// The maximum number of frames that are queued in each lane.
-const LANE_FRAMES: usize = 4096;
-/// The capacity of the bulk lane. A larger frame waits until the lane is empty.
-const BULK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The priority of a frame. Each priority has its own queue, a *lane*. Frames are only ordered within a lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,7 +92,7 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
     let (urgent, urgent_out) = mpsc::channel(LANE_FRAMES);
     let (bulk, bulk_out) = mpsc::channel(LANE_FRAMES);
     let (end, end_out) = mpsc::channel(1);
-    let bulk_capacity = ByteSemaphore::new(BULK_BYTES);
+    let bulk_capacity = ByteSemaphore::new(BULK_LANE_BYTES);
     let flow = Arc::<SharedFlow>::default();
 
     let queue = SendQueue {
@@ -412,7 +405,7 @@ mod tests {
     async fn the_bulk_lane_is_bounded_and_closing_it_wakes_waiting_senders() {
         let (send_queue, messages) = send_queue();
         send_queue
-            .send(FramePriority::Bulk, frame(1, BULK_BYTES as usize))
+            .send(FramePriority::Bulk, frame(1, BULK_LANE_BYTES as usize))
             .await
             .expect("an empty lane takes anything");
         let waiter = kvorum_platform::task::spawn({

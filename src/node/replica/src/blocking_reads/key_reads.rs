@@ -24,25 +24,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::ReadLimits;
 use super::views::{ReadViews, ReplicaKey};
+use crate::tuning;
 use kvorum_rows::engine::{ReadTier, is_not_cached};
 use kvorum_types::{Error, Result};
-
-/// Reading this many keys from memory costs less than switching to another thread.
-const MAX_SHORT_READ_KEYS: usize = 32;
-/// When the count of recent misses reaches this number, only one in [`GETS_PER_TRY`] gets tries the memory first.
-const MAX_MISSES: usize = 16;
-const GETS_PER_TRY: usize = 64;
-/// A hit lowers the count of misses by this number. If it reset the count, a rare hit would make the next 16 gets search
-/// twice.
-const MISSES_PER_HIT: usize = 4;
-/// Cold gets that arrive together are divided among up to this many threads, so that the disk can serve them in parallel.
-const THREADS_PER_BURST: usize = 8;
-/// The gets of a thread wait for each other, so their number is limited.
-const MAX_GROUP_GETS: usize = 128;
-
-/// The slots of a node. A cold get holds one, and a further one for each [`SLOT_BYTES`] of its value.
-const SLOTS: usize = 1024;
-const SLOT_BYTES: usize = 8 * 1024;
 
 /// The keys that a read needs.
 #[derive(Clone, Copy)]
@@ -85,7 +69,7 @@ pub struct KeyReads {
     pub(crate) limits: ReadLimits,
     queue: Mutex<Vec<ColdGet>>,
     slots: Arc<Semaphore>,
-    /// The recent searches that found nothing in memory, up to [`MAX_MISSES`].
+    /// The recent searches that found nothing in memory, up to `MAX_MISSES`.
     misses: AtomicUsize,
     /// The number of gets that have arrived while `misses` was at its limit.
     skipped: AtomicUsize,
@@ -99,7 +83,7 @@ impl Default for KeyReads {
             runtime: Handle::current(),
             limits: ReadLimits::default(),
             queue: Mutex::default(),
-            slots: Arc::new(Semaphore::new(SLOTS)),
+            slots: Arc::new(Semaphore::new(tuning::COLD_GET_SLOTS)),
             misses: AtomicUsize::default(),
             skipped: AtomicUsize::default(),
             cache_hits: metrics::counter!("kvorum_cache_hits_total"),
@@ -130,7 +114,7 @@ impl KeyReads {
         }
 
         // A read of a few keys tries the memory too.
-        if (2..=MAX_SHORT_READ_KEYS).contains(&key_count) {
+        if (2..=tuning::MAX_SHORT_READ_KEYS).contains(&key_count) {
             // Reading from memory never yields, so a task with many such reads would keep other tasks from running.
             // Charge the read to the task's budget in Tokio, which makes the task yield when the budget is used up.
             for _ in 0..key_count / 2 {
@@ -149,9 +133,9 @@ impl KeyReads {
     /// Reads one key from memory. Returns `None` after a miss, and for most gets while misses are frequent.
     fn try_memory<T>(&self, read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        if misses == MAX_MISSES {
+        if misses == tuning::MAX_MISSES {
             let skipped = self.skipped.fetch_add(1, Ordering::Relaxed);
-            if !skipped.is_multiple_of(GETS_PER_TRY) {
+            if !skipped.is_multiple_of(tuning::GETS_PER_TRY) {
                 return None;
             }
         }
@@ -159,10 +143,10 @@ impl KeyReads {
         let result = read_cached(read);
         let updated = if result.is_some() {
             self.cache_hits.increment(1);
-            misses.saturating_sub(MISSES_PER_HIT)
+            misses.saturating_sub(tuning::MISSES_PER_HIT)
         } else {
             self.cache_misses.increment(1);
-            MAX_MISSES.min(misses + 1)
+            tuning::MAX_MISSES.min(misses + 1)
         };
 
         // Gets on several cores would slow each other down if each of them wrote the counter.
@@ -194,13 +178,14 @@ impl KeyReads {
             // The value waits for its caller only if there are slots for its size. Otherwise, it is dropped.
             let size_bytes = result.as_ref().map_or(0, value_bytes);
             let semaphore = slot.semaphore().clone();
-            let value = match semaphore.try_acquire_many_owned((size_bytes / SLOT_BYTES) as u32) {
-                Ok(slots) => Some(HeldValue {
-                    result,
-                    _slots: slots,
-                }),
-                Err(_) => None,
-            };
+            let value =
+                match semaphore.try_acquire_many_owned((size_bytes / tuning::SLOT_BYTES) as u32) {
+                    Ok(slots) => Some(HeldValue {
+                        result,
+                        _slots: slots,
+                    }),
+                    Err(_) => None,
+                };
 
             // Sending fails only if the caller has been cancelled.
             let reply = ColdReply {
@@ -238,7 +223,7 @@ impl KeyReads {
     /// Divides the queued gets into groups, and runs each group on one thread.
     async fn run_queued(self: Arc<Self>) {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
-        let per_thread = MAX_GROUP_GETS.min(gets.len().div_ceil(THREADS_PER_BURST));
+        let per_thread = tuning::MAX_GROUP_GETS.min(gets.len().div_ceil(tuning::THREADS_PER_BURST));
         let mut groups = Vec::new();
         while gets.len() > 0 {
             let group = gets.by_ref().take(per_thread).collect();
@@ -314,19 +299,20 @@ mod tests {
         let mut threads = join_all(gets).await;
         threads.dedup();
         assert!(
-            threads.len() <= THREADS_PER_BURST && !threads.contains(&thread::current().id()),
+            threads.len() <= tuning::THREADS_PER_BURST
+                && !threads.contains(&thread::current().id()),
             "{threads:?}"
         );
-        assert_eq!(reads.slots.available_permits(), SLOTS);
+        assert_eq!(reads.slots.available_permits(), tuning::COLD_GET_SLOTS);
     }
 
     #[tokio::test]
     async fn stalled_callers_hold_limited_memory_and_block_nobody() {
         let reads = Arc::default();
-        let half_bytes = SLOTS / 2 * SLOT_BYTES;
+        let half_bytes = tuning::COLD_GET_SLOTS / 2 * tuning::SLOT_BYTES;
         let mut stalled = cold_get(&reads, half_bytes).boxed();
         assert!((&mut stalled).now_or_never().is_none());
-        while reads.slots.available_permits() > SLOTS / 2 {
+        while reads.slots.available_permits() > tuning::COLD_GET_SLOTS / 2 {
             tokio::task::yield_now().await;
         }
         assert_eq!(cold_get(&reads, half_bytes).await, thread::current().id());
@@ -337,7 +323,7 @@ mod tests {
     #[tokio::test]
     async fn cancelled_gets_keep_their_slots_until_they_end() {
         let reads = Arc::default();
-        assert!((0..SLOTS).all(|_| cold_get(&reads, 0).now_or_never().is_none()));
+        assert!((0..tuning::COLD_GET_SLOTS).all(|_| cold_get(&reads, 0).now_or_never().is_none()));
         assert_eq!(
             cold_get(&reads, 0).now_or_never(),
             Some(thread::current().id())
@@ -345,11 +331,11 @@ mod tests {
         assert_eq!(
             reads
                 .slots
-                .acquire_many(SLOTS as u32)
+                .acquire_many(tuning::COLD_GET_SLOTS as u32)
                 .await
                 .unwrap()
                 .num_permits(),
-            SLOTS
+            tuning::COLD_GET_SLOTS
         );
     }
 
@@ -371,24 +357,24 @@ mod tests {
     async fn the_memory_is_rarely_tried_while_all_reads_miss() {
         let reads = KeyReads::default();
         let mut attempts = 0;
-        for _ in 0..MAX_MISSES + 9 * GETS_PER_TRY {
+        for _ in 0..tuning::MAX_MISSES + 9 * tuning::GETS_PER_TRY {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
         }
-        assert_eq!(attempts, MAX_MISSES + 9);
+        assert_eq!(attempts, tuning::MAX_MISSES + 9);
         assert!((0..100).all(|_| reads.try_memory(|_| Ok(())).is_some()));
     }
 
     #[tokio::test]
     async fn a_rare_hit_causes_few_further_searches() {
         let reads = KeyReads {
-            misses: MAX_MISSES.into(),
+            misses: tuning::MAX_MISSES.into(),
             ..KeyReads::default()
         };
         let mut attempts = 0;
         assert_eq!(reads.try_memory(|_| Ok(())), Some(Ok(())));
-        for _ in 0..MAX_MISSES {
+        for _ in 0..tuning::MAX_MISSES {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
         }
-        assert_eq!(attempts, MISSES_PER_HIT);
+        assert_eq!(attempts, tuning::MISSES_PER_HIT);
     }
 }

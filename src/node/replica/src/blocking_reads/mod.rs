@@ -12,11 +12,9 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::tuning::PAGE_BUDGET_UNITS;
 use kvorum_platform::task;
 use kvorum_types::{Error, Result};
-
-/// The cost of a page in tokio's budget of 128 units.
-const PAGE_BUDGET_UNITS: usize = 16;
 
 /// Yields after every few pages. Short pages are read without waiting, so a task with many of them would block its thread.
 pub(crate) async fn consume_page_budget() {

@@ -6,8 +6,8 @@
 use tokio::time::Instant;
 
 use crate::read_index::ReadRequirement;
-use crate::readiness::CATCH_UP_TIMEOUT;
 use crate::replica::Replica;
+use crate::tuning::CATCH_UP_TIMEOUT;
 use kvorum_platform::task;
 
 impl Replica {

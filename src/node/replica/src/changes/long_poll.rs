@@ -20,18 +20,12 @@ use super::detector::{ChangeCounters, ChangeDetector, Observation};
 use super::{check_not_truncated, page_request};
 use crate::blocking_reads::consume_page_budget;
 use crate::replica::Replica;
+use crate::tuning::{CHANGES_CHECK_INTERVAL, MAX_INLINE_CHANGES};
 use kvorum_memory::{CallMemory, Purpose, Reservation};
 use kvorum_multiraft::{ApplyProgress, Leadership, RangeWatch};
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
 use kvorum_types::{KeyRange, Lock, Result, Timestamp, limits};
-
-/// The minimum time between two checks for changes while a request waits. It limits the number of checks if a
-/// shard is busy, but has no changes in the requested range.
-const CHECK_INTERVAL: Duration = Duration::from_millis(2);
-
-/// Up to this many new changes are read without a switch to another thread, which costs more than reading them.
-const MAX_INLINE_CHANGES: u64 = 16;
 
 /// The maximum size of the page in the reply to a waiting request. A page with several transactions always fits.
 const MAX_WAKING_PAGE_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_BEFORE_IMAGE_BYTES;
@@ -141,7 +135,8 @@ impl Replica {
                 let untouched_through = self.wait_quietly(&watch, until).await;
                 detector.unchanged_through = detector.unchanged_through.max(untouched_through);
             } else {
-                let next_entry = self.wait_for_entry(&mut applied, checked_at + CHECK_INTERVAL);
+                let next_entry =
+                    self.wait_for_entry(&mut applied, checked_at + CHANGES_CHECK_INTERVAL);
                 // After the timeout, the loop checks once more.
                 let _ = tokio::time::timeout_at(until, next_entry).await;
             }

@@ -18,16 +18,11 @@ use tokio::time::Instant;
 use crate::blocking_reads::BlockingReads;
 use crate::reads::ReadSource;
 use crate::replica::Replica;
+use crate::tuning::{MAX_CHANGELOG_ROWS, MAX_COUNTED_ROWS};
 use kvorum_rows::engine::View;
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 pub use long_poll::{ChangesWait, WaitContent};
-
-/// The maximum number of changelog rows that are examined for one page, including rows outside the requested
-/// range.
-const MAX_ROWS: usize = 20_000;
-/// The maximum number of changelog rows that are examined for a count. Lags are measured every few seconds.
-const MAX_COUNTED_ROWS: u64 = 10_000;
 
 impl Replica {
     /// Returns a page of the changes in the sorted `ranges` with timestamps above `after`, up to `up_to`. If an
@@ -139,7 +134,7 @@ fn page_request(
         up_to,
         before_images,
         max_bytes,
-        max_rows: MAX_ROWS,
+        max_rows: MAX_CHANGELOG_ROWS,
         max_before_bytes: limits::MAX_BEFORE_IMAGE_BYTES,
     }
 }

@@ -16,13 +16,13 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::{
-    GrantedIndex, MAJORITY_TIMEOUT, ReadIndexQuery, ReadIndexReply, ReadIndexRequest,
-    ReadRequirement, TIERS,
+    GrantedIndex, ReadIndexQuery, ReadIndexReply, ReadIndexRequest, ReadRequirement, TIERS,
 };
 use crate::local_replicas::LocalReplicas;
 use crate::replica::Replica;
 use crate::shard_reads::leader::RecordBudget;
 use crate::timestamps::Allocation;
+use crate::tuning::MAJORITY_TIMEOUT;
 use kvorum_multiraft::LeaderReply;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result};

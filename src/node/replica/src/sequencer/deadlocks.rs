@@ -16,14 +16,10 @@
 //! [deadlock detector]: https://github.com/tikv/tikv/blob/master/src/server/lock_manager/deadlock.rs
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A wait is forgotten within three such periods.
-const PERIOD: Duration = Duration::from_secs(2);
-/// A period also ends after this many waits.
-const MAX_WAITS: usize = 16 * 1024;
+use crate::tuning::{DEADLOCK_PERIOD, MAX_WAITS_PER_PERIOD};
 
 /// For each waiting transaction, the transaction that it waits for.
 #[derive(Default)]
@@ -63,12 +59,12 @@ impl WaitForGraph {
     /// Begins a new period if the current one is over. Only the waits of the period before it are kept.
     fn forget_old_waits(&mut self, now: Instant) {
         let age = now - *self.period_start.get_or_insert(now);
-        if age < PERIOD && self.current.len() < MAX_WAITS {
+        if age < DEADLOCK_PERIOD && self.current.len() < MAX_WAITS_PER_PERIOD {
             return;
         }
 
         self.previous = std::mem::take(&mut self.current);
-        if age >= 2 * PERIOD {
+        if age >= 2 * DEADLOCK_PERIOD {
             self.previous = HashMap::new();
         }
         self.period_start = Some(now);
@@ -83,14 +79,14 @@ mod tests {
     fn only_the_wait_that_closes_a_cycle_is_refused_and_old_waits_expire() {
         let mut graph = WaitForGraph::default();
         let start = Instant::now();
-        for now in [start, start + PERIOD] {
+        for now in [start, start + DEADLOCK_PERIOD] {
             let waits = [(1, 2), (2, 3), (4, 1), (3, 1)];
             assert_eq!(
                 waits.map(|(waiter, holder)| graph.try_wait(waiter, holder, now)),
                 [true, true, true, false]
             );
         }
-        assert!(!graph.try_wait(3, 1, start + 2 * PERIOD));
-        assert!(graph.try_wait(3, 1, start + 3 * PERIOD));
+        assert!(!graph.try_wait(3, 1, start + 2 * DEADLOCK_PERIOD));
+        assert!(graph.try_wait(3, 1, start + 3 * DEADLOCK_PERIOD));
     }
 }

@@ -1,13 +1,11 @@
 //! Refuses a batch whose log entry doesn't fit on the leader's disk.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
-use super::RETRY_PAUSE;
 use super::queue::{BoxedCommand, CommandCaller};
+use crate::tuning::{BUSY_RETRY_PAUSE, DISK_WARNING_INTERVAL};
 use kvorum_disk_policy::budget::DiskShortage;
 use kvorum_types::{Error, ShardId};
-
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Logs the refusals of one shard. No client learns of those for a transaction that is already committed.
 #[derive(Default)]
@@ -18,7 +16,7 @@ pub struct ShortageWarnings {
 impl ShortageWarnings {
     pub fn warn(&mut self, shard: ShardId, shortage: DiskShortage) {
         if let Some(warned_at) = self.warned_at
-            && warned_at.elapsed() < WARNING_INTERVAL
+            && warned_at.elapsed() < DISK_WARNING_INTERVAL
         {
             return;
         }
@@ -57,7 +55,7 @@ pub fn refuse(
             Error::overloaded(format!(
                 "{description}: retry. If this continues, free or add disk space"
             ))
-            .retry_after(RETRY_PAUSE)
+            .retry_after(BUSY_RETRY_PAUSE)
         };
         caller.reply(Err(error));
     }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use super::queue::BoxedCommand;
 use crate::failpoint;
+use crate::tuning::{COLD_BATCHES_PER_MISS, MAX_COLD_BATCHES, MAX_INLINE_KEYS};
 use kvorum_multiraft::{LeaderToken, ReplicaData};
 use kvorum_platform::task;
 use kvorum_rows::engine::ReadTier;
@@ -25,13 +26,6 @@ use kvorum_shard::{
     CommandResult, EvaluatedBatch, Evaluator, ShardCommand, ShardEntry, ShardState,
 };
 use kvorum_types::{Error, Outcome, Result, Timestamp};
-
-/// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
-const MAX_INLINE_KEYS: usize = 512;
-/// After a command needed a row from the disk, this many more batches are evaluated on a thread for blocking work. So a
-/// single miss has little effect, and a shard with mostly cold rows rarely evaluates a command twice.
-const COLD_BATCHES_PER_MISS: u32 = 16;
-const MAX_COLD_BATCHES: u32 = 256;
 
 /// Evaluates the batches of one shard, and chooses the thread for each.
 #[derive(Default)]

@@ -22,17 +22,12 @@ use super::queue::{BoxedCommand, CommandCaller, fail_all};
 use crate::barrier::{BarrierGuard, BatchOutcome};
 use crate::lock_queue::LockQueue;
 use crate::timestamps::UnconfirmedTimestamps;
+use crate::tuning::{MAX_FAILED_CHECKS, QUORUM_CHECK_INTERVAL};
 use kvorum_multiraft::{
     ApplyResponse, EntryReservation, Group, LeaderToken, Leadership, Proposal, ProposeError,
 };
 use kvorum_shard::CommandResult;
 use kvorum_types::{Decision, Error, NodeId, Operation, Outcome, Result, TxnCommand, TxnId};
-
-/// The interval of quorum checks while a batch is in flight.
-pub const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After this number of consecutive failed quorum checks, the leader is considered to have lost its quorum,
-/// and waiting commands are rejected.
-const MAX_FAILED_CHECKS: u32 = 3;
 
 /// The batches of a shard that are in flight.
 #[derive(Clone, Copy, Default)]
@@ -354,8 +349,9 @@ fn unknown_outcome(reason: &str) -> Error {
 mod tests {
     use std::sync::mpsc;
 
-    use super::{Duration, MAX_FAILED_CHECKS, QuorumCheck};
+    use super::{Duration, QuorumCheck};
     use crate::single_replica::SingleReplica;
+    use crate::tuning::MAX_FAILED_CHECKS;
     use kvorum_platform::task;
     use kvorum_shard::ShardEntry;
 

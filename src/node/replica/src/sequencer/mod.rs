@@ -43,6 +43,7 @@ use crate::barrier::ReadBarrier;
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
+use crate::tuning;
 use crate::wait_times::{WaitCause, WaitTimer};
 pub use deadlocks::WaitForGraph;
 pub use in_flight::Pipeline;
@@ -58,14 +59,6 @@ use queue::{QueuedCommand, Submitted, not_proposed};
 use range_validation::{RangeValidator, ValidationPermit};
 use task::SequencerTask;
 pub use unreplicated_locks::{AcquireResult, LockOptions, UnreplicatedLocks, WritePermit};
-
-/// The maximum number of commands and lists in the sequencer's channel. Further ones wait until there is space.
-const QUEUE_LENGTH: usize = 4096;
-/// How long a command waits for the memory for its outcome.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
-/// See [`allowance_bytes`]. A node with 512 MiB then writes 4 MiB of large requests at a time, or two larger ones.
-const QUEUED_BYTES_WEIGHT: usize = 8;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A command before it has a timestamp and a budget.
 #[derive(Clone, Copy)]
@@ -107,7 +100,7 @@ impl Sequencer {
         round_trips: Arc<RoundTrips>,
         row_allowance: ByteSemaphore,
     ) -> Self {
-        let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
+        let (queue, commands) = mpsc::channel(tuning::SEQUENCER_QUEUE_LENGTH);
         let task = SequencerTask::new(group.clone(), timestamps, round_trips);
         let barrier = task.barrier.clone();
         let locks = task.locks.clone();
@@ -297,7 +290,7 @@ async fn reserve_outcome(
     let size_bytes = budget.returned_bytes.min(limits::MAX_VALUE_BYTES);
     let call = CallMemory::current();
     let memory = call
-        .reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT)
+        .reserve_within(Purpose::Results, size_bytes, tuning::OUTCOME_MEMORY_TIMEOUT)
         .await?;
     Ok(Some(memory))
 }
@@ -324,7 +317,7 @@ pub(crate) fn initial_budget(operation: &Operation) -> CommandBudget {
 /// node share. A small command waits behind everything in them. So the request counts several times, which keeps these
 /// queues short. For this purpose, it takes at most half, so that one slow shard doesn't stop the others.
 fn allowance_bytes(operation: &Operation, budget: CommandBudget, capacity_bytes: u64) -> u64 {
-    let queued_bytes = (QUEUED_BYTES_WEIGHT * operation.size_bytes()) as u64;
+    let queued_bytes = (tuning::QUEUED_BYTES_WEIGHT * operation.size_bytes()) as u64;
     queued_bytes
         .min(capacity_bytes / 2)
         .max(budget.written_bytes as u64)
@@ -335,5 +328,5 @@ fn too_many_rows() -> Error {
         "the node was busy with other large writes until the deadline. Nothing was done: retry later, or write fewer \
          keys at once",
     )
-    .retry_after(RETRY_PAUSE)
+    .retry_after(tuning::BUSY_RETRY_PAUSE)
 }

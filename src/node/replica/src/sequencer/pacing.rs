@@ -14,15 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::in_flight::Pipeline;
-
-/// A batch with this many commands doesn't wait for more. Many clients then form several groups, and the replicas work on
-/// one group while the clients of another one prepare their next commands.
-const ENOUGH_COMMANDS: usize = 128;
-/// No further batch begins while the entries in flight have this size.
-const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
-/// Replicas count as distant if a round trip to their majority takes at least this long.
-const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(1);
-const BATCHES_PER_ROUND_TRIP: u32 = 16;
+use crate::tuning;
 
 /// The limits for the batches of a shard. They depend on the distance of its replicas.
 #[derive(Clone, Copy)]
@@ -50,10 +42,10 @@ impl BatchPacing {
     /// Like [`new`](Self::new), for batches that need `count` round trips in a row.
     pub fn with_round_trips(round_trip: Option<Duration>, count: u32) -> Self {
         match round_trip {
-            Some(round_trip) if round_trip >= DISTANT_ROUND_TRIP => Self {
+            Some(round_trip) if round_trip >= tuning::DISTANT_ROUND_TRIP => Self {
                 network_delay: round_trip * count,
-                max_batches: (2 * BATCHES_PER_ROUND_TRIP * count) as usize,
-                min_spacing: round_trip / BATCHES_PER_ROUND_TRIP,
+                max_batches: (2 * tuning::BATCHES_PER_ROUND_TRIP * count) as usize,
+                min_spacing: round_trip / tuning::BATCHES_PER_ROUND_TRIP,
             },
             _ => Self::NEAR,
         }
@@ -70,14 +62,14 @@ impl BatchPacing {
     ) -> Option<Instant> {
         if pipeline.is_broken
             || pipeline.batches >= self.max_batches
-            || pipeline.size_bytes >= MAX_IN_FLIGHT_BYTES
+            || pipeline.size_bytes >= tuning::MAX_IN_FLIGHT_BYTES
         {
             return None;
         }
         let Some(previous) = previous else {
             return Some(now);
         };
-        if waiting >= ENOUGH_COMMANDS {
+        if waiting >= tuning::ENOUGH_COMMANDS {
             return Some(now);
         }
 
@@ -90,6 +82,7 @@ impl BatchPacing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tuning::ENOUGH_COMMANDS;
 
     /// Returns how long commands wait, if the last batch took `duration_ms`.
     fn wait_ms(

@@ -28,19 +28,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
+use crate::tuning;
 use kvorum_disk_policy::budget::max_batch_bytes;
 use kvorum_shard::{CommandResult, ShardCommand};
 use kvorum_types::{Error, Outcome, Result};
-
-pub const MAX_BATCH_COMMANDS: usize = 1024;
-/// A batch takes no more small commands once their requests have this size.
-const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
-/// A batch takes no more large commands once they have this many keys. Reading one from the disk takes about 10 µs.
-const MAX_LARGE_KEYS: usize = 1000;
-/// A batch takes no more large commands once their requests have this size.
-const MAX_LARGE_BYTES: usize = 1024 * 1024;
-/// A batch takes no more large commands once their budgets for written rows have this size.
-const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
 
 /// Boxed, because the struct is large, and is moved through three queues.
 pub type BoxedCommand = Box<ShardCommand>;
@@ -298,7 +289,7 @@ impl WaitingCommands {
         self.large.iter().any(|large| {
             keys += large.keys;
             request_bytes += large.request_bytes;
-            keys >= MAX_LARGE_KEYS || request_bytes >= MAX_LARGE_BYTES
+            keys >= tuning::MAX_LARGE_KEYS || request_bytes >= tuning::MAX_LARGE_BYTES
         })
     }
 
@@ -355,7 +346,7 @@ impl WaitingCommands {
         now: Instant,
         disk_room_bytes: impl FnOnce() -> u64,
     ) -> CommandBatch {
-        let capacity = self.len().min(MAX_BATCH_COMMANDS);
+        let capacity = self.len().min(tuning::MAX_BATCH_COMMANDS);
         let mut batch = CommandBatch {
             commands: Vec::with_capacity(capacity),
             callers: Vec::with_capacity(capacity),
@@ -366,7 +357,7 @@ impl WaitingCommands {
             !self.has_skipped_large && !batch.commands.is_empty() && self.has_full_batch();
         if !self.has_skipped_large && !self.large.is_empty() {
             let part_bytes = max_batch_bytes(disk_room_bytes());
-            let max_budgets_bytes = part_bytes.clamp(1, MAX_BUDGETS_BYTES as u64) as usize;
+            let max_budgets_bytes = part_bytes.clamp(1, tuning::MAX_BUDGETS_BYTES as u64) as usize;
             self.take_large(&mut batch, now, max_budgets_bytes);
         }
         batch
@@ -374,8 +365,8 @@ impl WaitingCommands {
 
     fn take_small(&mut self, batch: &mut CommandBatch, now: Instant) {
         let mut requests_bytes = 0;
-        while batch.commands.len() < MAX_BATCH_COMMANDS
-            && requests_bytes < MAX_REQUESTS_BYTES
+        while batch.commands.len() < tuning::MAX_BATCH_COMMANDS
+            && requests_bytes < tuning::MAX_REQUESTS_BYTES
             && let Some(queued) = self.small.pop_front()
         {
             if !queued.caller.is_gone(now) {
@@ -387,8 +378,8 @@ impl WaitingCommands {
 
     fn take_large(&mut self, batch: &mut CommandBatch, now: Instant, max_budgets_bytes: usize) {
         let (mut keys, mut requests_bytes, mut budgets_bytes) = (0, 0, 0);
-        while keys < MAX_LARGE_KEYS
-            && requests_bytes < MAX_LARGE_BYTES
+        while keys < tuning::MAX_LARGE_KEYS
+            && requests_bytes < tuning::MAX_LARGE_BYTES
             && budgets_bytes < max_budgets_bytes
             && let Some(large) = self.large.pop_front()
         {

@@ -6,22 +6,16 @@
 //! its caller has gone, and the next attempt continues it. No pages are read in between.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
+use crate::tuning::{MAX_VALIDATIONS, VALIDATION_KEEP_TIME, VALIDATION_PAGE_ROWS};
 use kvorum_multiraft::Group;
 use kvorum_platform::task;
 use kvorum_shard::RangeValidation;
 use kvorum_types::{Error, KeyRange, Operation, RequestId, Result};
-
-/// The maximum number of validations in a shard. The sequencer checks each written key for each of them.
-const MAX_VALIDATIONS: usize = 8;
-const PAGE_ROWS: usize = 8192;
-/// How long an unfinished validation waits for the next attempt of its command.
-const KEEP_TIME: Duration = Duration::from_secs(2);
 
 pub struct RangeValidator {
     group: Arc<Group>,
@@ -63,7 +57,7 @@ impl Drop for ValidationPermit {
         if !self.has_ended && tokio::runtime::Handle::try_current().is_ok() {
             let running = self.running.clone();
             task::spawn(async move {
-                tokio::time::sleep(KEEP_TIME).await;
+                tokio::time::sleep(VALIDATION_KEEP_TIME).await;
                 drop(running);
             });
         }
@@ -139,7 +133,9 @@ impl RangeValidator {
             // If the shard is split or loses its leader meanwhile, the evaluator discards the result.
             let page = task::spawn_blocking(move || {
                 let _user = user;
-                running.validation.read_page(&*replica.view()?, PAGE_ROWS)
+                running
+                    .validation
+                    .read_page(&*replica.view()?, VALIDATION_PAGE_ROWS)
             });
             let aborted =
                 |error| Error::unavailable(format!("the validation was aborted ({error}): retry"));

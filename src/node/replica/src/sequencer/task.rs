@@ -16,18 +16,18 @@ use tokio::time::{Instant, sleep_until};
 use super::disk_shortage::{self, ShortageWarnings};
 use super::evaluation::{BatchEvaluator, Evaluation, run_blocking};
 use super::in_flight::{
-    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck,
-    ended_txns, leader_token, not_leader, quorum_error,
+    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QuorumCheck, ended_txns, leader_token,
+    not_leader, quorum_error,
 };
 use super::pacing::BatchPacing;
 use super::queue::{
-    BoxedCommand, CommandCaller, MAX_BATCH_COMMANDS, QueuedCommand, Submitted, WaitingCommands,
-    fail_all,
+    BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, fail_all,
 };
 use crate::barrier::{BarrierGuard, ReadBarrier, ReadWriteSet};
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::{TimestampBatcher, UnconfirmedTimestamps};
+use crate::tuning::{MAX_BATCH_COMMANDS, QUORUM_CHECK_INTERVAL};
 use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
 use kvorum_rows::engine::is_not_cached;

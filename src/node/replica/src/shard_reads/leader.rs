@@ -1,7 +1,6 @@
 //! The leader's side of a read of several shards: answers a query for keys with their records, if that is cheap.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,18 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::local_replicas::LocalReplicas;
 use crate::reads::{read_keys, value_bytes};
 use crate::replica::Replica;
+use crate::tuning;
 use kvorum_multiraft::{LeaderReply, Votes, stored_votes};
 use kvorum_rows::engine::ReadTier;
 use kvorum_shard::{ReadAttempt, ResolvedTxns};
 use kvorum_types::{KeyRange, NodeId, Record, Result, ShardId, Timestamp};
-
-/// Larger reads are left to the follower, so that they are spread over the replicas.
-const MAX_KEYS: usize = 16;
-const MAX_VALUES_BYTES: usize = 16 * 1024;
-/// Once the queries of a message have read this much, the others get no records.
-const MAX_MESSAGE_BYTES: usize = 256 * 1024;
-/// How long the leader waits until it has applied the committed entries itself. The reply delays those of other queries.
-const APPLY_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// A follower's query for some keys at a timestamp that has been allocated.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -98,9 +90,15 @@ impl Replica {
         budget: &RecordBudget,
     ) -> Result<LeaderRead> {
         if self.group.applied_index() < read_index {
-            Box::pin(self.group.wait_applied(read_index, APPLY_TIMEOUT)).await?;
+            Box::pin(
+                self.group
+                    .wait_applied(read_index, tuning::LEADER_READ_APPLY_TIMEOUT),
+            )
+            .await?;
         }
-        if keys.len() > MAX_KEYS || budget.0.load(Ordering::Relaxed) >= MAX_MESSAGE_BYTES {
+        if keys.len() > tuning::MAX_LEADER_READ_KEYS
+            || budget.0.load(Ordering::Relaxed) >= tuning::MAX_LEADER_REPLY_BYTES
+        {
             return Ok(LeaderRead::Declined);
         }
 
@@ -115,7 +113,7 @@ impl Replica {
 
         let size_bytes = value_bytes(records.iter().flatten());
         budget.0.fetch_add(size_bytes, Ordering::Relaxed);
-        if size_bytes > MAX_VALUES_BYTES {
+        if size_bytes > tuning::MAX_LEADER_READ_BYTES {
             return Ok(LeaderRead::Declined);
         }
         assert_eq!(records.len(), keys.len(), "a page has room for the values");

@@ -25,20 +25,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt};
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::reads::ReadSource;
 use crate::replica::{Replica, ReplicaContext, read_timestamp};
 use crate::timestamps::UnconfirmedTimestamps;
+use crate::tuning::MIN_EXTRA_WAIT;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{CarriedVotes, Group, LeaderToken, Leadership, VoteCarrier};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, NodeId, Record, Result, ShardId, Timestamp};
 use leader::KeysQuery;
-
-/// After the first replica is readable, the others get as long again, and at least this long. The client can read a
-/// slower shard on another node.
-const MIN_EXTRA_WAIT: Duration = Duration::from_millis(50);
 
 /// Consecutive keys of a request that are in the same shard.
 pub struct ShardKeys<'k> {

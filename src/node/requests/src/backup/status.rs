@@ -2,12 +2,12 @@
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::LAST_BACKUP_RECORD;
 use crate::protections;
+use crate::tuning::BACKUP_CHECK_INTERVAL;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_member::Member;
 use kvorum_member::internal_rows::local_rows;
@@ -15,13 +15,10 @@ use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 
-/// How often `watch_records` checks whether the system shard has changed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Keeps [`Member::is_restoring`], [`Member::last_backup`] and [`Member::protections`] up to date. Reads only the local
 /// replica, so that the system shard can hibernate.
 pub async fn watch_records(member: Weak<Member>) {
-    let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+    let mut timer = AlignedTimer::new(BACKUP_CHECK_INTERVAL);
 
     // The version of the system shard at the last successful read.
     let mut copied_version = None;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::location::{LocationArgs, ParallelArgs};
 use super::show;
 use crate::signals::stop_on_signals;
+use crate::tuning::MAX_BACKUP_RETRY_PAUSE;
 use kvorum_backup_tool::{BackupKind, BackupLocation, ScheduleOptions};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::CliError;
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -62,7 +62,7 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
                     if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) =>
                 {
                     tracing::error!(%error, "the backup has failed; retrying");
-                    args.every.min(MAX_RETRY_PAUSE)
+                    args.every.min(MAX_BACKUP_RETRY_PAUSE)
                 }
                 // Exit after errors that need an operator, so that the supervisor of this process reports them.
                 Err(error) => return Err(error),

@@ -1,11 +1,12 @@
 //! The output of `kvorum backup`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use indicatif::{HumanDuration, ProgressBar};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::tuning::PROGRESS_LINE_INTERVAL;
 use kvorum_backup_tool::{
     BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
     RestoreOptions, RestoreReport,
@@ -16,9 +17,6 @@ use kvorum_command::objects::{ObjectExt, fields};
 use kvorum_command::output::{self, Text, cells, or_dash};
 use kvorum_command::progress::{self, Unit};
 use kvorum_types::Timestamp;
-
-/// The interval of the lines that replace a progress bar if there is no terminal.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns a function that shows one progress bar for each phase. Dropping it clears the last bar.
 pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {

@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::admin;
+use crate::tuning::{COMPARISON_RETRY_TIME, COMPARISON_TIMEOUT, MIN_CHECKSUM_TIMEOUT};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::objects::{ObjectExt, fields};
@@ -30,11 +31,6 @@ and is replaced. Without a majority, the whole shard refuses requests.
 
 Exit code 1: replicas differ or are missing, no majority could be compared, or with --wait, some did not catch up in time.";
 
-/// The lowest time limit for the checksum of a replica. It is longer than for other calls, because all its rows are read.
-const MIN_READ_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time limit for the leader's comparison of a shard, which reads slowly.
-const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
-
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -43,9 +39,6 @@ pub struct Args {
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = kvorum_command::settings::duration)]
     wait: Option<Duration>,
 }
-
-/// Without `--wait`, incomplete comparisons are repeated for this long. During writes, replicas are often one entry apart.
-const RETRY_TIME: Duration = Duration::from_secs(5);
 
 type ShardChecksums = BTreeMap<u64, ShardReplicas>;
 
@@ -121,7 +114,7 @@ impl ReplicaAgreement {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let deadline = Instant::now() + args.wait.unwrap_or(RETRY_TIME);
+    let deadline = Instant::now() + args.wait.unwrap_or(COMPARISON_RETRY_TIME);
     // The worst result with which the command succeeds.
     let accepted = if args.wait.is_some() {
         ReplicaAgreement::Equal
@@ -216,7 +209,7 @@ async fn compare_remaining(
 
     // Ask the nodes, because the map may lack new shards and replicas.
     let statuses = admin::status_of_all(context, map).await;
-    let mut min_timeout = MIN_READ_TIMEOUT.max(context.deadline);
+    let mut min_timeout = MIN_CHECKSUM_TIMEOUT.max(context.deadline);
     for (node, status) in map.nodes.iter().zip(statuses) {
         let status = status?;
         min_timeout = min_timeout.max(admin::time_for_all_data(&status));

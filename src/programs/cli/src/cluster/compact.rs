@@ -1,19 +1,15 @@
 //! `kvorum cluster compact`: free the disk space of expired data now.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::admin;
+use crate::tuning::MIN_COMPACTION_TIMEOUT;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::output::{self, Text, cells, or_dash};
 use kvorum_command::progress::{self, Unit};
 use kvorum_protocol::v1::{CompactReply, CompactRequest, GetMapReply, Node};
 use kvorum_types::{Error, Result};
-
-/// The lowest time limit for one replica.
-const MIN_STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,7 +75,7 @@ async fn compact_node(
     progress::set_message(&bar, title);
     // This fails quickly if the node hangs, or if another node has its address.
     let status = admin::checked_status(context, map, node).await?;
-    let timeout = MIN_STEP_TIMEOUT
+    let timeout = MIN_COMPACTION_TIMEOUT
         .max(context.deadline)
         .max(admin::time_for_all_data(&status));
     let mut client = admin::connect_to(context, map, node, timeout).await?;

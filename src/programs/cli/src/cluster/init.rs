@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::cluster::split_keys;
 use crate::records::{CsvArgs, FileFormat, RecordReader, SourceArgs};
+use crate::tuning::MAX_SAMPLE_KEYS;
 use crate::{admin, input};
 use kvorum_command::context::{CliContext, check_address};
 use kvorum_command::exit::{CliError, Exit};
@@ -16,9 +17,6 @@ use kvorum_command::output::Text;
 use kvorum_protocol::v1::{InitReply, InitRequest};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{Error, Result, tuple};
-
-/// The maximum number of sample keys that are sent. If the file has more keys, only every n-th key is sent.
-const MAX_SAMPLE_KEYS: usize = 8_192;
 
 const EXAMPLES: &str = "\
 Examples:

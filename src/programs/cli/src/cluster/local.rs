@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use itertools::Itertools;
@@ -18,6 +17,7 @@ use crate::access::cert;
 use crate::cluster::init;
 use crate::cluster::supervise::{NodeEntry, NodeProcess};
 use crate::signals;
+use crate::tuning::{CLUSTER_START_TIMEOUT, MIN_INIT_TIMEOUT};
 use kvorum_access::ROOT_USER;
 use kvorum_client::TlsFiles;
 use kvorum_command::context::CliContext;
@@ -45,9 +45,6 @@ the first node. Nodes that exit are restarted automatically. Ctrl-C and SIGTERM 
 again.";
 
 const CERTIFICATES: &str = "certs";
-/// How long to wait for the cluster to become ready.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -287,7 +284,7 @@ async fn bootstrap(
     nodes: &mut [NodeProcess],
     path: &Path,
 ) -> Result<ClusterFile> {
-    let deadline = Instant::now() + START_TIMEOUT;
+    let deadline = Instant::now() + CLUSTER_START_TIMEOUT;
     let mut is_new = true;
     for node in &mut *nodes {
         let status = node.wait_for(context, deadline, |_| true).await?;

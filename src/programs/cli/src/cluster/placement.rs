@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::admin;
 use crate::cluster::copies;
+use crate::tuning::{PLACEMENT_POLL_INTERVAL, STOP_OBSTACLE_TIMEOUT, STUCK_TIMEOUT};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::objects::{ObjectExt, fields};
@@ -21,11 +22,6 @@ use kvorum_protocol::v1::{
 };
 use kvorum_routing::AuthenticatedChannel;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time after which a command stops waiting if no moves are planned or in progress.
-pub(crate) const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
-const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const NODE_EXAMPLES: &str = "\
 Examples:
@@ -133,17 +129,17 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
     context.finish(done, json!({ "node": node, "state": "drained" }))
 }
 
-/// Returns why a node can't be stopped. Asks for up to [`OBSTACLE_TIMEOUT`], because each election is a brief obstacle.
+/// Returns why a node can't be stopped. Asks for up to [`STOP_OBSTACLE_TIMEOUT`], because each election is a brief obstacle.
 async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> {
     let began = Instant::now();
     loop {
         let obstacle = find_node(&get(context).await?, id)
             .map(|node| node.stop_obstacle.clone())
             .filter(|obstacle| !obstacle.is_empty());
-        if obstacle.is_none() || began.elapsed() >= OBSTACLE_TIMEOUT {
+        if obstacle.is_none() || began.elapsed() >= STOP_OBSTACLE_TIMEOUT {
             return Ok(obstacle);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
     }
 }
 
@@ -264,7 +260,7 @@ async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
             Err(error) => {
                 last_progress = Instant::now();
                 progress::set_message(&bar, error.message);
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
                 continue;
             }
         };
@@ -297,7 +293,7 @@ async fn wait(context: &CliContext, id: u64, handover: Handover) -> Result<()> {
         // Don't show 0 while the command still waits.
         bar.set_position(handover.shards_left(node).max(1).into());
         progress::set_message(&bar, Text::from("").and(copies::lines(&placement.copies)));
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
     }
 }
 

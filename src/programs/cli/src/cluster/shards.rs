@@ -8,10 +8,9 @@ use serde_json::{Value, json};
 
 use super::bounds;
 use crate::cluster::copies;
-use crate::cluster::placement::{
-    POLL_INTERVAL, STUCK_TIMEOUT, change, get, print_steps, step_json, step_text,
-};
+use crate::cluster::placement::{change, get, print_steps, step_json, step_text};
 use crate::input;
+use crate::tuning::{IDLE_POLLS, PLACEMENT_POLL_INTERVAL, STUCK_TIMEOUT};
 use kvorum_client::ShardInfo;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
@@ -25,10 +24,6 @@ use kvorum_protocol::v1::{
 };
 use kvorum_types::codec::keyspace::{user_key, user_range};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result};
-
-/// The number of polls in a row in which nothing must be moving before a command stops waiting. One poll is not
-/// enough, because the nodes report at slightly different times.
-const IDLE_POLLS: u32 = 3;
 
 const LIST_EXAMPLES: &str = "\
 Examples:
@@ -364,7 +359,7 @@ async fn wait(
             }
         }
         spinner.tick();
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
     }
     let message = format!(
         "{what}: the change has started, but a shard has had no known leader for {} s. `kvorum cluster shards` \
@@ -424,7 +419,7 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
             }
             steps.push(step);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
         let poll = async { Ok::<_, Error>((get(context).await?, start_steps().await?)) };
         let (placement, more) = match poll.await {
             Ok(replies) => replies,

@@ -1,7 +1,6 @@
 //! `kvorum status`: show the nodes, the shards and their leaders.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use itertools::Itertools;
 use serde::Serialize;
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use super::bounds;
 use crate::admin;
 use crate::cluster::{placement, problems};
+use crate::tuning::STATUS_WATCH_INTERVAL;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{self, CliError, Exit};
 use kvorum_command::objects::{ObjectExt, fields};
@@ -35,8 +35,6 @@ pub struct Args {
     #[arg(long)]
     watch: bool,
 }
-
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The status of a cluster, in both output formats.
 struct StatusReport {
@@ -85,7 +83,7 @@ async fn watch(context: &CliContext) -> Result<Exit, CliError> {
                 output::clear_screen()?;
             }
             output::try_print_line(context.format(report.text, report.json))?;
-            tokio::time::sleep(WATCH_INTERVAL).await;
+            tokio::time::sleep(STATUS_WATCH_INTERVAL).await;
         }
     };
     tokio::select! {

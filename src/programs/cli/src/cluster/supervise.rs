@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::admin;
+use crate::tuning::{NODE_POLL_INTERVAL, NODE_STOP_TIMEOUT, RESET_BACKOFF_AFTER, RESTART_BACKOFF};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::file_error;
 use kvorum_command::output;
@@ -19,14 +20,8 @@ use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::GetStatusReply;
 use kvorum_types::{Error, Result};
 
-const RESTART_BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
-/// If a process has run for this long, the delays before its restarts begin at the minimum again.
-const RESET_BACKOFF_AFTER: Duration = Duration::from_secs(10);
-/// How long to wait for a node to stop before killing it.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of log lines in the error about a node that does not start.
 const TAIL_LINES: usize = 10;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct NodeEntry {
@@ -197,7 +192,7 @@ impl NodeProcess {
             if Instant::now() >= deadline {
                 break "was not ready in time".to_owned();
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(NODE_POLL_INTERVAL).await;
         };
         let tail = log_tail(log, TAIL_LINES);
         output::note(tail.lines().collect::<output::Text>());
@@ -208,14 +203,14 @@ impl NodeProcess {
         Err(Error::unavailable(message))
     }
 
-    /// Stops the node with SIGTERM, and kills it if it has not exited after [`STOP_TIMEOUT`].
+    /// Stops the node with SIGTERM, and kills it if it has not exited after [`NODE_STOP_TIMEOUT`].
     pub async fn stop(&mut self) {
         let Some(process) = &mut self.process else {
             return;
         };
         // An error means that the process has already exited.
         let _ = process.signal(Signal::TERM);
-        let stopped = process.wait_or_kill(STOP_TIMEOUT).await;
+        let stopped = process.wait_or_kill(NODE_STOP_TIMEOUT).await;
         match stopped {
             Ok(Some(_)) => {}
             Ok(None) => self.log("did not stop in time and was killed"),

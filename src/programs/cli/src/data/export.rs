@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
+use crate::tuning::{EXPORT_STEP_BYTES, EXPORT_STEP_ROWS};
 use crate::{input, records};
 use kvorum_client::{Client, Row, Scan, ScanOptions};
 use kvorum_command::context::CliContext;
@@ -16,9 +17,6 @@ use kvorum_command::objects::ObjectExt;
 use kvorum_command::{output, progress};
 use kvorum_input_formats::json::EXPORT_FAILED;
 use kvorum_types::{Error, Result, Timestamp, escape_controls};
-
-const STEP_ROWS: usize = 1_000;
-const STEP_BYTES: usize = 1024 * 1024;
 
 /// The time at which each lease ends, in milliseconds since 1970.
 type LeaseEnds = HashMap<u64, u64>;
@@ -125,8 +123,8 @@ async fn write_objects(
 async fn next_rows(scan: &mut Scan) -> Result<Option<Vec<Row>>> {
     let mut rows = Vec::new();
     let mut size_bytes = 0;
-    while rows.len() < STEP_ROWS
-        && size_bytes < STEP_BYTES
+    while rows.len() < EXPORT_STEP_ROWS
+        && size_bytes < EXPORT_STEP_BYTES
         && let Some(row) = scan.next().await.transpose()?
     {
         size_bytes += row.key.len() + row.record.value.len();

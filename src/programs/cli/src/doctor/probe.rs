@@ -4,14 +4,13 @@ use bytes::Bytes;
 use futures::StreamExt;
 
 use crate::cluster::problems::{self, ReportedProblem};
+use crate::tuning::CONCURRENT_PROBES;
 use kvorum_client::Client;
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, Placement};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorCause, ErrorKind, Expect, KeyRange, Result, ShardId, limits};
-
-const CONCURRENT_PROBES: usize = 32;
 
 struct ShardProbe {
     shard: ShardId,

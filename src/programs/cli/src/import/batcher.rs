@@ -15,17 +15,8 @@
 use std::collections::{HashMap, VecDeque};
 
 use crate::records::InputRecord;
+use crate::tuning::{MAX_BATCH_BYTES, MAX_BATCH_RECORDS, RUN_BYTES, RUN_RECORDS};
 use kvorum_types::ShardId;
-
-/// The maximum number of records in a batch.
-pub(super) const MAX_BATCH_RECORDS: usize = 256;
-/// A batch is complete when its keys and values have this size, in bytes.
-const MAX_BATCH_BYTES: usize = 128 * 1024;
-/// The maximum number of records that are sorted together.
-pub(super) const RUN_RECORDS: usize = 4096;
-/// When the keys and values of the collected records reach this size, in bytes, the records are sorted even
-/// if there are fewer than [`RUN_RECORDS`].
-const RUN_BYTES: usize = 2 * 1024 * 1024;
 
 /// The shard of a record, or `None` if it is unknown.
 type Shard = Option<ShardId>;

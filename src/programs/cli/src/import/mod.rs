@@ -29,7 +29,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
 use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
-use batcher::{Batcher, MAX_BATCH_RECORDS, RUN_RECORDS};
+use crate::tuning;
+use batcher::Batcher;
 use kvorum_client::{Batch, BatchResult, Client};
 use kvorum_command::context::{self, CliContext};
 use kvorum_command::exit::{CliError, Exit};
@@ -39,15 +40,6 @@ use kvorum_routing::calls::index_pacer::IndexPacer;
 use kvorum_types::{Error, ErrorKind, Result, ShardId, Timestamp};
 use sources::FeatureSource;
 use window::InFlightWindow;
-
-/// The approximate memory limit for records that have been read but not written, in bytes.
-const MAX_WINDOW_BYTES: usize = 32 * 1024 * 1024;
-/// The capacity of the channel from the reading thread, in chunks.
-const READ_AHEAD: usize = 2;
-/// The maximum number of records in a chunk.
-const MAX_CHUNK_RECORDS: usize = 128;
-/// A chunk is sent when its keys and values have this size, in bytes.
-const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -166,7 +158,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 fn read_on_thread(
     mut records: RecordReader,
 ) -> (mpsc::Receiver<Vec<ParsedRecord>>, JoinHandle<Result<()>>) {
-    let (sender, receiver) = mpsc::channel(READ_AHEAD);
+    let (sender, receiver) = mpsc::channel(tuning::READ_AHEAD_CHUNKS);
     let reader = tokio::task::spawn_blocking(move || {
         let mut chunk = Vec::new();
         let mut bytes = 0;
@@ -179,7 +171,8 @@ fn read_on_thread(
                     chunk.push(next);
                 }
             }
-            let is_full = chunk.len() >= MAX_CHUNK_RECORDS || bytes >= MAX_CHUNK_BYTES;
+            let is_full =
+                chunk.len() >= tuning::MAX_CHUNK_RECORDS || bytes >= tuning::MAX_CHUNK_BYTES;
             if is_full || !records.has_buffered_line() {
                 bytes = 0;
                 if sender.blocking_send(std::mem::take(&mut chunk)).is_err() {
@@ -240,7 +233,7 @@ impl Import {
     async fn new(client: &Client, args: Args) -> Result<Self> {
         let max_requests = args.in_flight as usize;
         // While the largest possible batches are being written, there is still room to collect more records.
-        let max_records = max_requests * MAX_BATCH_RECORDS + RUN_RECORDS;
+        let max_records = max_requests * tuning::MAX_BATCH_RECORDS + tuning::RUN_RECORDS;
         let client = client.with_deadline(args.retry_timeout);
         Ok(Self {
             started_at: client.timestamp().await?,
@@ -249,7 +242,7 @@ impl Import {
             file: args.source.name(),
             on_error: args.on_error,
             max_requests,
-            window: InFlightWindow::new(max_records, MAX_WINDOW_BYTES),
+            window: InFlightWindow::new(max_records, tuning::MAX_IMPORT_WINDOW_BYTES),
             batcher: Batcher::default(),
             writes: JoinSet::new(),
             stats: ImportStats::default(),

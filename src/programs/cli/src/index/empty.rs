@@ -1,17 +1,19 @@
 //! Explains a query that has no results because it compares a field with a value of another type.
 
+use crate::tuning::MAX_EXAMINED_CONDITIONS;
 use kvorum_client::{Freshness, IndexQuery};
 use kvorum_definitions::index::{Datum, DatumType, FilterCondition, FilterExpr, Predicate};
 use kvorum_protocol::v1;
 use kvorum_types::{ErrorKind, Result};
 
-/// The maximum number of conditions that are examined. Each needs one request.
-const MAX_CONDITIONS: usize = 8;
-
 /// Looks for a value in the index that a condition can't match because of its type, and describes it.
 pub async fn explain(query: &IndexQuery, request: &v1::IndexQuery) -> Result<Option<String>> {
     let filter: FilterExpr = request.filter.parse()?;
-    for condition in filter.conditions().into_iter().take(MAX_CONDITIONS) {
+    for condition in filter
+        .conditions()
+        .into_iter()
+        .take(MAX_EXAMINED_CONDITIONS)
+    {
         let field = &condition.field;
         let (compared, stored, filter, advice) = match compared_type(condition) {
             None => continue,

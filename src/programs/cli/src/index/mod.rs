@@ -9,7 +9,6 @@ mod show;
 mod verify;
 
 use std::ffi::OsString;
-use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Subcommand, ValueEnum};
@@ -17,6 +16,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::input;
+use crate::tuning::INDEX_POLL_INTERVAL;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::objects::ObjectExt;
@@ -56,8 +56,6 @@ A field that a row lacks counts as null, unless you specify `--missing skip`. If
 can't be indexed, the queries that it could change fail; see --on-error.
 
 In scripts that run repeatedly, use `create --if-changed --wait`.";
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Subcommand, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -350,7 +348,7 @@ async fn drop(
         while let Some(record) = connection.find_index(name).await?
             && Some(record.id) == dropped_id
         {
-            sleep(POLL_INTERVAL).await;
+            sleep(INDEX_POLL_INTERVAL).await;
         }
     }
     let suffix = if wait {
@@ -424,7 +422,7 @@ async fn create(client: &Client, spec: IndexSpec, wait: bool) -> Result<(IndexRe
 /// built. Returns the index, and whether it is built.
 async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexRecord, bool)> {
     let bar = progress::bar(None, Unit::Items);
-    bar.enable_steady_tick(POLL_INTERVAL);
+    bar.enable_steady_tick(INDEX_POLL_INTERVAL);
     let mut has_connected = false;
     loop {
         match client.connection().ensure_index_step(spec).await {
@@ -446,7 +444,7 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
             }
             Err(error) => return Err(error),
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(INDEX_POLL_INTERVAL).await;
     }
 }
 
@@ -454,7 +452,7 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
 /// in the meantime, waits for the newer version instead.
 async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<IndexRecord> {
     let bar = progress::bar(None, Unit::Items);
-    bar.enable_steady_tick(POLL_INTERVAL);
+    bar.enable_steady_tick(INDEX_POLL_INTERVAL);
     loop {
         let (record, progress) = match client.connection().index(name).await {
             Ok(Some(IndexStatus {
@@ -469,7 +467,7 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
             // The build continues in the cluster even if its progress can't be read at the moment.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 progress::set_message(&bar, error.message);
-                sleep(POLL_INTERVAL).await;
+                sleep(INDEX_POLL_INTERVAL).await;
                 continue;
             }
             Err(error) => return Err(error),
@@ -498,7 +496,7 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
             return Err(build_halted_error(name, halted));
         }
         progress::set_message(&bar, current.map(describe_build).unwrap_or_default());
-        sleep(POLL_INTERVAL).await;
+        sleep(INDEX_POLL_INTERVAL).await;
     }
 }
 

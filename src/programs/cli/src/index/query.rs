@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::show::{dead_letter_json, dead_letters_text};
 use crate::reads::ReadArgs;
+use crate::tuning::QUERY_PAGE_LIMIT;
 use kvorum_client::{Freshness, IndexQuery, JsonValue, QueryItem, QueryPage};
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
@@ -112,8 +113,6 @@ const PARTS: [&str; 9] = [
     "min",
     "max",
 ];
-/// The maximum number of results that one request returns.
-const PAGE_LIMIT: u32 = 1_000;
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = args.reads.client(context).await?;
@@ -169,7 +168,7 @@ async fn print_pages(
     loop {
         let mut page = query
             .clone()
-            .limit(remaining.min(PAGE_LIMIT))
+            .limit(remaining.min(QUERY_PAGE_LIMIT))
             .page()
             .await?;
 

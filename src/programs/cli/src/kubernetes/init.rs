@@ -11,15 +11,13 @@ use super::api::KubernetesApi;
 use crate::admin;
 use crate::cluster::init;
 use crate::signals::stop_on_signals;
+use crate::tuning::INIT_BACKOFF;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
-use kvorum_pacing::Backoff;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_protocol::internal::v1::{ProbeReply, ProbeRequest};
 use kvorum_protocol::v1::InitRequest;
 use kvorum_types::{Error, ErrorKind, Result};
-
-const RETRIES: Backoff = Backoff::from_millis(500, 5000);
 
 #[derive(clap::Args, Debug)]
 #[group(skip)]
@@ -33,7 +31,7 @@ pub struct Args {
 pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Result<Exit, CliError> {
     let request = init::request(context, args.cluster)?;
     let repeat = async {
-        let mut backoff = RETRIES;
+        let mut backoff = INIT_BACKOFF;
         loop {
             match attempt(context, api, &args.config_map, &request).await {
                 Err(CliError::Error(error)) if error.kind != ErrorKind::Invalid => {

@@ -8,7 +8,7 @@
 //! is only being restarted, so its hook returns as soon as the node is [safe to stop](super::restart).
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::json;
 
@@ -16,20 +16,13 @@ use super::api::KubernetesApi;
 use super::init::probe;
 use super::restart::RestartGuard;
 use crate::cluster::placement;
+use crate::tuning;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{NodeState, SetNodeState};
 use kvorum_types::{Error, ErrorKind, Result};
-
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an unreachable API server may delay the stop of a pod.
-const API_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a surplus pod waits for a cluster that doesn't reply.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a surplus pod waits for a node without an ID, which the cluster may be about to accept.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = super::EXAMPLES)]
@@ -74,8 +67,9 @@ async fn leave(
     args: &Args,
 ) -> Result<bool> {
     let began = Instant::now();
-    let may_retry =
-        |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
+    let may_retry = |error: &Error| {
+        error.kind == ErrorKind::Unavailable && began.elapsed() < tuning::KUBERNETES_API_TIMEOUT
+    };
     let mut guard = RestartGuard::new(context, api, set, &args.address);
     loop {
         let wanted = Backoff::BACKGROUND
@@ -102,7 +96,7 @@ async fn leave(
         if guard.may_stop(pods).await {
             return Ok(false);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(tuning::LEAVE_POLL_INTERVAL).await;
     }
 }
 
@@ -121,7 +115,7 @@ async fn decommission(
     {
         tracing::warn!(%error, file = %marker.display(), "can't create the marker, so the node may join again");
     }
-    let join_deadline = Instant::now() + JOIN_TIMEOUT;
+    let join_deadline = Instant::now() + tuning::LEAVE_JOIN_TIMEOUT;
     let mut last_reply = Instant::now();
     // Read the wanted number of pods again in each iteration, because the StatefulSet may be scaled meanwhile. If the
     // number is 0, the whole cluster is being stopped, and all nodes remain members.
@@ -130,10 +124,12 @@ async fn decommission(
             Ok(Membership::Left) => return Ok(true),
             Ok(Membership::Stays) => return Ok(false),
             Ok(Membership::Undecided) => last_reply = Instant::now(),
-            Err(error) if last_reply.elapsed() >= OUTAGE_TIMEOUT => return Err(error),
+            Err(error) if last_reply.elapsed() >= tuning::LEAVE_OUTAGE_TIMEOUT => {
+                return Err(error);
+            }
             Err(error) => tracing::warn!(%error, "can't reach the cluster; retrying"),
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(tuning::LEAVE_POLL_INTERVAL).await;
         match wanted_pods(api, set).await {
             Ok(now) => pods = now,
             Err(error) if error.kind == ErrorKind::Unavailable => {

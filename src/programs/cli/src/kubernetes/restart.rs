@@ -3,17 +3,16 @@
 //! A StatefulSet with parallel pods begins an update with its last pod, even if an earlier one is down. It doesn't ask
 //! the PodDisruptionBudget, so only the pod's `preStop` hook can keep the second node running.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::api::KubernetesApi;
 use super::init::probe;
 use crate::cluster::placement;
+use crate::tuning::RESTART_OUTAGE_TIMEOUT;
 use kvorum_command::context::CliContext;
 use kvorum_protocol::v1::GetPlacementReply;
 use kvorum_types::Result;
 
-/// How long a pod waits for a node or a cluster that doesn't reply. After this time, there is no majority to protect.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// With fewer replicas, a shard needs all of them, so waiting never helps.
 const MIN_REDUNDANT_REPLICAS: u64 = 3;
 
@@ -55,7 +54,7 @@ impl<'a> RestartGuard<'a> {
                 obstacle
             }
             Err(error) => {
-                if self.failing_since.get_or_insert(asked).elapsed() >= OUTAGE_TIMEOUT {
+                if self.failing_since.get_or_insert(asked).elapsed() >= RESTART_OUTAGE_TIMEOUT {
                     tracing::warn!(%error, "can't reach the cluster, so the node stops");
                     return true;
                 }

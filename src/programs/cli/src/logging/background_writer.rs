@@ -5,16 +5,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// The longest time for which a slow destination delays a caller.
-const MAX_DELAY: Duration = Duration::from_millis(20);
-/// After such a delay, callers don't wait for this long.
-const SLOW_PERIOD: Duration = Duration::from_secs(5);
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_QUEUED_BYTES: usize = 4 * 1024 * 1024;
+use crate::tuning::{LOG_FLUSH_TIMEOUT, LOG_SLOW_PERIOD, MAX_LOG_DELAY, MAX_QUEUED_LOG_BYTES};
 
 struct LogQueue {
     events: VecDeque<Vec<u8>>,
@@ -48,7 +43,7 @@ pub fn flush() {
     QUEUE_EMPTIED.wait_while_for(
         &mut QUEUE.lock(),
         |queue| queue.queued_bytes > 0,
-        FLUSH_TIMEOUT,
+        LOG_FLUSH_TIMEOUT,
     );
 }
 
@@ -76,7 +71,7 @@ fn write_events() {
 impl Write for BackgroundWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let mut queue = QUEUE.lock();
-        if queue.queued_bytes + event.len() > MAX_QUEUED_BYTES {
+        if queue.queued_bytes + event.len() > MAX_QUEUED_LOG_BYTES {
             queue.dropped_events += 1;
             return Ok(event.len());
         }
@@ -87,10 +82,13 @@ impl Write for BackgroundWriter {
         // Wait until the event is written, unless the destination has recently been slow.
         let is_slow = queue.slow_until.is_some_and(|until| until > Instant::now());
         if !is_slow {
-            let wait =
-                QUEUE_EMPTIED.wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY);
+            let wait = QUEUE_EMPTIED.wait_while_for(
+                &mut queue,
+                |queue| queue.queued_bytes > 0,
+                MAX_LOG_DELAY,
+            );
             if wait.timed_out() {
-                queue.slow_until = Some(Instant::now() + SLOW_PERIOD);
+                queue.slow_until = Some(Instant::now() + LOG_SLOW_PERIOD);
             }
         }
         Ok(event.len())

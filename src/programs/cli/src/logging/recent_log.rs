@@ -12,7 +12,8 @@ use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-const MAX_EVENTS: usize = 1000;
+use crate::tuning::MAX_RECENT_LOG_EVENTS;
+
 const MAX_EVENT_CHARS: usize = 500;
 const KEPT_FIELDS: [&str; 18] = [
     "absorbed",
@@ -61,7 +62,7 @@ impl<S: Subscriber> Layer<S> for RecentLog {
         });
         let line = kvorum_types::escape_controls(&line);
         let mut events = EVENTS.lock();
-        if events.len() == MAX_EVENTS {
+        if events.len() == MAX_RECENT_LOG_EVENTS {
             events.pop_front();
         }
         events.push_back(line.chars().take(MAX_EVENT_CHARS).chain(['\n']).collect());
@@ -81,7 +82,7 @@ mod tests {
     #[test]
     fn only_the_newest_events_and_the_listed_fields_are_kept() {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentLog), || {
-            for shard in 0..=MAX_EVENTS {
+            for shard in 0..=MAX_RECENT_LOG_EVENTS {
                 tracing::warn!(
                     shard,
                     error = "the key user/ada is locked",
@@ -90,7 +91,7 @@ mod tests {
             }
         });
         let text = text();
-        assert_eq!(text.lines().count(), MAX_EVENTS);
+        assert_eq!(text.lines().count(), MAX_RECENT_LOG_EVENTS);
         assert!(
             text.ends_with("a write failed shard=1000 error=(omitted)\n")
                 && !text.contains("user/ada")

@@ -1,7 +1,6 @@
 //! Exports traces to an OpenTelemetry collector, with OTLP over gRPC.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
@@ -15,10 +14,10 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::tuning::TRACE_EXPORT_TIMEOUT;
 use kvorum_protocol::trace::{TRACE_TARGET, TracePropagator, set_trace_propagator};
 use kvorum_types::{Error, Result};
 
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const TRACE_PARENT: &str = "traceparent";
 
 pub struct TraceExporter(SdkTracerProvider);
@@ -37,7 +36,7 @@ impl TraceExporter {
         let exporter = SpanExporter::builder()
             .with_tonic()
             .with_endpoint(url)
-            .with_timeout(EXPORT_TIMEOUT)
+            .with_timeout(TRACE_EXPORT_TIMEOUT)
             .build()
             .map_err(|error| unusable(&error))?;
         let resource = Resource::builder()

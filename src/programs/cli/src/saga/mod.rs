@@ -18,6 +18,7 @@ use kvorum_command::exit::{CliError, Exit, file_error};
 use kvorum_command::objects::{ObjectExt, fields};
 use kvorum_command::output::{self, OutputFormat, Text, cells, print_line, stdout};
 use kvorum_definitions::saga::limits::MAX_SAGA_DEFINITION_BYTES;
+use kvorum_oracle::tuning::CEILING_AHEAD_MS;
 use kvorum_protocol::v1::{SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
 
@@ -486,7 +487,7 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
             // clock, and correct it only if it is outside that interval.
             let latest_ms = client.timestamp().await?.unix_ms();
             let local_ms = kvorum_platform::unix_time().as_millis() as u64;
-            let now_ms = local_ms.clamp(latest_ms - kvorum_oracle::CEILING_AHEAD_MS, latest_ms);
+            let now_ms = local_ms.clamp(latest_ms - CEILING_AHEAD_MS, latest_ms);
             now_ms.saturating_sub(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
         }
     };

@@ -7,35 +7,26 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// glibc returns blocks of at least this size to the operating system when they are freed.
-const MMAP_THRESHOLD_BYTES: usize = 512 * 1024;
-/// An arena of glibc keeps up to this much free memory at its end.
-const TRIM_THRESHOLD_BYTES: usize = 4 * 1024 * 1024;
-/// jemalloc returns freed pages within this time, during later allocations. Its background thread is not used: under
-/// libfaketime, which the fault-injection tests need, that thread made requests twenty times slower.
-const DECAY_MS: u32 = 1000;
-/// With at least this limit, the allocators keep freed write buffers for the next ones. Otherwise, every page of a buffer
-/// causes a page fault. They also ask for huge pages, which need fewer faults and address translations.
-const AMPLE_MEMORY_MIB: u64 = 4096;
-const AMPLE_MMAP_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
-/// For all arenas together.
-const AMPLE_TRIM_THRESHOLD_BYTES: usize = 256 * 1024 * 1024;
-const AMPLE_DECAY_MS: u32 = 10_000;
+use crate::tuning;
 
 /// Replaces the process with the same command and the allocators' settings. A variable that is already set keeps its
 /// value. Returns if all of them are set, or if the restart fails. Must be called before any thread is started or any
 /// input is read.
 pub fn restart_with_settings(memory_mib: Option<u64>) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let is_ample = memory_mib.is_some_and(|mib| mib >= AMPLE_MEMORY_MIB);
+    let is_ample = memory_mib.is_some_and(|mib| mib >= tuning::AMPLE_MEMORY_MIB);
     let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if is_ample {
         (
-            AMPLE_DECAY_MS,
-            AMPLE_MMAP_THRESHOLD_BYTES,
-            AMPLE_TRIM_THRESHOLD_BYTES / cores,
+            tuning::AMPLE_DECAY_MS,
+            tuning::AMPLE_MMAP_THRESHOLD_BYTES,
+            tuning::AMPLE_TRIM_THRESHOLD_BYTES / cores,
         )
     } else {
-        (DECAY_MS, MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES)
+        (
+            tuning::DECAY_MS,
+            tuning::MMAP_THRESHOLD_BYTES,
+            tuning::TRIM_THRESHOLD_BYTES,
+        )
     };
 
     let huge_pages = if is_ample { ",thp:always" } else { "" };

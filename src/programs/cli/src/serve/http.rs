@@ -2,12 +2,12 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::tuning::{CERTIFICATE_RELOAD_INTERVAL, METRICS_UPKEEP_INTERVAL};
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetDiagnosticsReply;
 use kvorum_server::http::{self, HttpPort, NodeHandle};
@@ -15,10 +15,6 @@ use kvorum_server::{FEATURES, Node, NodeConfig, check_exposure, node_names};
 use kvorum_tls::Acceptor;
 use kvorum_types::{Error, Result};
 
-/// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
-/// more memory.
-const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const DURATION_BUCKETS_S: [f64; 15] = [
     0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];

@@ -1,21 +1,18 @@
 //! Shows the state of a running sink, and the progress of its snapshot.
 
-use std::time::Duration;
-
 use indicatif::ProgressBar;
 use tokio::time::sleep;
 
+use crate::tuning::SINK_REFRESH_INTERVAL;
 use kvorum_client::sink::{SinkHandle, SinkState};
 use kvorum_client::{Client, ScanOptions};
 use kvorum_command::progress::{self, Unit};
 use kvorum_types::{KeyRange, Result};
 
-pub const REFRESH: Duration = Duration::from_millis(200);
-
 pub async fn show_progress(sink: &SinkHandle, client: &Client, ranges: &[KeyRange]) -> ! {
     let mut shown = SinkState::Starting;
     loop {
-        sleep(REFRESH).await;
+        sleep(SINK_REFRESH_INTERVAL).await;
         let state = sink.status().state;
         if state == shown {
             continue;
@@ -48,7 +45,7 @@ async fn show_snapshot(sink: &SinkHandle, bar: ProgressBar) {
     bar.reset_eta();
     while sink.status().state == SinkState::Scanning {
         bar.set_position(sink.status().snapshot_rows);
-        sleep(REFRESH).await;
+        sleep(SINK_REFRESH_INTERVAL).await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use crate::tuning::SINK_REFRESH_INTERVAL;
 use crate::{input, signals};
 use kvorum_client::sink::{ClusterTarget, Difference, SinkBuilder, Target};
 use kvorum_client::{Client, Credentials, SubscribeOptions};
@@ -202,7 +203,7 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
 async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError> {
     let (_, builder) = args.connect(context).await?;
     let spinner = progress::spinner("comparing".to_owned());
-    spinner.enable_steady_tick(follow::REFRESH);
+    spinner.enable_steady_tick(SINK_REFRESH_INTERVAL);
     let result = builder.verify().await?;
     drop(spinner);
 

@@ -15,7 +15,6 @@ mod print;
 
 use std::ffi::OsString;
 use std::str::FromStr;
-use std::time::Duration;
 
 use clap::ValueEnum;
 use futures::FutureExt;
@@ -25,6 +24,7 @@ use tokio::net::unix::pipe;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use crate::tuning::{ACK_INTERVAL, IDLE_ADVANCE_INTERVAL};
 use crate::{input, signals};
 use exec::Exec;
 use kvorum_client::{
@@ -324,12 +324,6 @@ impl PipeReader {
         std::future::pending().await
     }
 }
-
-/// The minimum interval between acknowledgements of printed events.
-const ACK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the position of an idle consumer is advanced with `--ack manual`. Without this, the changelog
-/// would eventually be truncated past the position.
-const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How events are delivered, and who acknowledges them.
 enum DeliveryMode<'a> {

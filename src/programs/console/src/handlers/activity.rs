@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use kvorum_access::{GrantScope, Permissions};
 use kvorum_client::{HotKey, LockInfo, LockList, LockState, ScanOptions};
-use kvorum_member::measurements::hot_keys::SAMPLED_KEY_BYTES;
+use kvorum_member::tuning::SAMPLED_KEY_BYTES;
 use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::key_text;
 use kvorum_types::{KeyRange, NodeId, PublicTxnId, Result};

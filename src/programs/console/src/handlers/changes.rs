@@ -4,15 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::tuning::{CHANGES_LINGER, MAX_CHANGES, MAX_CHANGES_WAIT_MS};
 use kvorum_client::{ChangeEvent, ChangeStream, Oversized, Since, SubscribeOptions};
 use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::{PREVIEW_BYTES, key_text, payload_json};
 use kvorum_types::{Result, Timestamp};
-
-const MAX_CHANGES: usize = 200;
-const MAX_WAIT_MS: u64 = 30_000;
-/// After the first change, the poll waits this long for more, so that a busy prefix needs fewer requests.
-const LINGER: Duration = Duration::from_millis(200);
 
 struct ChangePage {
     changes: Vec<Value>,
@@ -66,7 +62,8 @@ impl ChangePage {
 }
 
 pub async fn poll(request: &ApiRequest) -> Result<Value> {
-    let wait = Duration::from_millis(request.number("wait_ms", 500..=MAX_WAIT_MS, 10_000)?);
+    let wait =
+        Duration::from_millis(request.number("wait_ms", 500..=MAX_CHANGES_WAIT_MS, 10_000)?);
     let client = request.caller.client().await?;
     let prefix = request.prefix("prefix")?;
     let after_ts = request.timestamp("after_ts", &client).await?;
@@ -93,7 +90,7 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
         result?;
     }
     if !page.changes.is_empty() {
-        page.fill(&mut stream, MAX_CHANGES, LINGER).await?;
+        page.fill(&mut stream, MAX_CHANGES, CHANGES_LINGER).await?;
     }
     // The token may have expired in the meantime.
     request.caller.check_valid().await?;

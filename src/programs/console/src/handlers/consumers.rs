@@ -6,15 +6,14 @@ use serde_json::{Value, json};
 
 use crate::cluster::ClusterCache;
 use crate::handlers::states;
+use crate::tuning::RECENT_LAG_S;
 use kvorum_client::Client;
-use kvorum_member::measurements::{HISTORY_S, LagPoint, LagSource};
+use kvorum_member::measurements::{LagPoint, LagSource};
+use kvorum_member::tuning::TRAFFIC_HISTORY_S;
 use kvorum_protocol::v1;
 use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::{key_text, non_empty, non_zero};
 use kvorum_types::Result;
-
-/// The default length of a history of lag. It includes at least one measurement.
-pub const RECENT_LAG_S: u64 = 30;
 
 /// Returns the consumers that the client may read. Unlike `Connection::consumers`, this doesn't count their changes in
 /// every shard.
@@ -26,7 +25,7 @@ pub async fn records(client: &Client) -> Result<Vec<v1::ConsumerRecord>> {
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
-    let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
+    let seconds = request.number("seconds", 1..=TRAFFIC_HISTORY_S, RECENT_LAG_S)?;
     let records = records(&request.caller.client().await?).await?;
     let lag = ClusterCache::of(request).lag(seconds).await?;
 

@@ -3,12 +3,14 @@
 use serde_json::{Value, json};
 
 use crate::cluster::ClusterCache;
-use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
+use crate::handlers::consumers::lag_json;
 use crate::handlers::states;
+use crate::tuning::RECENT_LAG_S;
 use kvorum_access::AccessLevel;
 use kvorum_client::{JsonValue, QueryItem};
 use kvorum_gateway::AdmittedCall;
-use kvorum_member::measurements::{HISTORY_S, LagSource};
+use kvorum_member::measurements::LagSource;
+use kvorum_member::tuning::TRAFFIC_HISTORY_S;
 use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
 use kvorum_registration::console::ApiRequest;
@@ -68,7 +70,7 @@ pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
-    let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
+    let seconds = request.number("seconds", 1..=TRAFFIC_HISTORY_S, RECENT_LAG_S)?;
     let versions = versions(&request.caller).await?;
     let lag = ClusterCache::of(request).lag(seconds).await?;
     let index = |index: &ListedIndex| {

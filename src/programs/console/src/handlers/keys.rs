@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::tuning::SCAN_BYTES;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::{CasResult, ScanOptions};
 use kvorum_registration::console::ApiRequest;
@@ -13,8 +14,6 @@ use kvorum_types::{
 };
 
 const MAX_VERSIONS: usize = 20;
-/// The maximum size of the rows that one scan reads. A list may need several scans.
-const SCAN_BYTES: u64 = 64 * 1024;
 
 fn record_json(record: &Record, max_bytes: usize) -> Value {
     json!({

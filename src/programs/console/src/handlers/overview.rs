@@ -6,36 +6,31 @@
 //! down.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterCache, ClusterSample, RECENT_S};
+use crate::cluster::{ClusterCache, ClusterSample};
 use crate::handlers::problems;
 use crate::node::NodeSample;
-use kvorum_member::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval};
+use crate::tuning::{OVERVIEW_AGE_PER_SHARD, OVERVIEW_REPORT_TIMEOUT, TRAFFIC_RECENT_S};
+use kvorum_member::measurements::{TrafficClass, TrafficInterval};
+use kvorum_member::tuning::{TRAFFIC_HISTORY_S, TRAFFIC_INTERVAL_MS};
 use kvorum_protocol::v1;
 use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::non_empty;
 use kvorum_types::{ErrorKind, NodeRecord, Result};
 
-/// How long to wait for a new report before using the cached one. A refresh takes seconds if the leader of the system
-/// shard has failed, and the overview must show this failure promptly.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
-/// A refresh costs more with more shards, so the cached report may be this much older for each one.
-const REPORT_AGE_PER_SHARD: Duration = Duration::from_millis(30);
-
 pub async fn get(request: &ApiRequest) -> Result<Value> {
     let cluster = &ClusterCache::of(request);
-    let seconds = request.number("seconds", 0..=HISTORY_S, RECENT_S)?;
+    let seconds = request.number("seconds", 0..=TRAFFIC_HISTORY_S, TRAFFIC_RECENT_S)?;
     let (sample, cached) = tokio::join!(
         cluster.traffic(seconds),
-        cluster.report(REPORT_TIMEOUT, REPORT_AGE_PER_SHARD)
+        cluster.report(OVERVIEW_REPORT_TIMEOUT, OVERVIEW_AGE_PER_SHARD)
     );
     let sample = sample?;
     let report = cached.report.as_ref();
     // The current interval is incomplete, so all rates end before it.
-    let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
+    let end_unix_ms = sample.unix_ms - sample.unix_ms % TRAFFIC_INTERVAL_MS;
     let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
 
     // A failure is new if the console can't reach a node that the report doesn't show as down. The other nodes may not
@@ -133,7 +128,7 @@ fn node_state(reply: &Result<NodeSample>, placed: Option<&v1::PlacedNode>) -> &'
 fn last_interval(traffic: &[TrafficInterval], end_unix_ms: u64) -> TrafficInterval {
     traffic
         .iter()
-        .rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms)
+        .rfind(|interval| interval.start_unix_ms + TRAFFIC_INTERVAL_MS == end_unix_ms)
         .cloned()
         .unwrap_or_default()
 }
@@ -148,16 +143,16 @@ fn failures_per_s(interval: &TrafficInterval) -> f64 {
     interval.per_s(TrafficClass::Failed) + interval.per_s(TrafficClass::Rejected)
 }
 
-/// Returns the average of the last [`RECENT_S`] seconds, so that a single error stays visible.
+/// Returns the average of the last `TRAFFIC_RECENT_S` seconds, so that a single error stays visible.
 fn errors_per_s(traffic: &[TrafficInterval], end_unix_ms: u64) -> f64 {
-    let recent = end_unix_ms.saturating_sub(RECENT_S * 1000)..end_unix_ms;
+    let recent = end_unix_ms.saturating_sub(TRAFFIC_RECENT_S * 1000)..end_unix_ms;
     let mut sum = TrafficInterval::default();
     for interval in traffic {
         if recent.contains(&interval.start_unix_ms) {
             sum.add(interval);
         }
     }
-    failures_per_s(&sum) / (RECENT_S * 1000 / INTERVAL_MS) as f64
+    failures_per_s(&sum) / (TRAFFIC_RECENT_S * 1000 / TRAFFIC_INTERVAL_MS) as f64
 }
 
 /// Adds up the requests of all nodes. The series starts when the oldest of the running nodes was started.
@@ -167,12 +162,12 @@ fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value
         .map(|reply| reply.uptime_s)
         .max()
         .unwrap_or_default();
-    let intervals = seconds.min(known_s) * 1000 / INTERVAL_MS;
+    let intervals = seconds.min(known_s) * 1000 / TRAFFIC_INTERVAL_MS;
 
     // Begin with empty intervals, so that times without requests also have a point.
     let mut sums = BTreeMap::new();
     for age in 1..=intervals {
-        let start_unix_ms = end_unix_ms.saturating_sub(age * INTERVAL_MS);
+        let start_unix_ms = end_unix_ms.saturating_sub(age * TRAFFIC_INTERVAL_MS);
         sums.insert(start_unix_ms, TrafficInterval::default());
     }
     for interval in sample.replies().flat_map(|reply| &reply.traffic) {
@@ -183,7 +178,7 @@ fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value
 
     let point = |(start_unix_ms, sum): (u64, TrafficInterval)| {
         json!({
-            "unix_ms": start_unix_ms + INTERVAL_MS,
+            "unix_ms": start_unix_ms + TRAFFIC_INTERVAL_MS,
             "reads_per_s": sum.per_s(TrafficClass::Read),
             "writes_per_s": sum.per_s(TrafficClass::Write),
             "other_per_s": sum.per_s(TrafficClass::Other),

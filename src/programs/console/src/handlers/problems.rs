@@ -6,10 +6,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cluster::{CachedReport, ClusterCache, ClusterSample, ShardsReport};
-use crate::handlers::consumers::{self, RECENT_LAG_S};
+use crate::handlers::consumers;
 use crate::handlers::indexes;
 use crate::handlers::sagas::NewestSagas;
 use crate::handlers::states::lag_of;
+use crate::tuning::RECENT_LAG_S;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, MAX_PAUSED_SAGAS,

@@ -4,11 +4,11 @@
 //! and its ID, and orders the pages of a search.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::tuning::SAGA_SEARCH_TIMEOUT;
 use kvorum_access::AccessLevel::{Admin, Read, Write};
 use kvorum_access::{GrantScope, Permissions};
 use kvorum_gateway::AdmittedCall;
@@ -18,8 +18,6 @@ use kvorum_registration::console::text::{non_empty, non_zero, payload_json};
 use kvorum_routing::calls::saga_list::SagaList;
 use kvorum_types::{Error, Result};
 
-/// Sagas are not stored in the order of their start times, so a search must examine all sagas that match its filter.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ACTIONS: [&str; 6] = ["retry", "resolve", "resume", "pause", "cancel", "terminate"];
 
 /// The newest sagas that match a filter, by their start times and IDs.
@@ -73,7 +71,7 @@ impl NewestSagas {
             }
             Ok::<_, Error>(())
         };
-        match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
+        match tokio::time::timeout(SAGA_SEARCH_TIMEOUT, search).await {
             Ok(searched) => searched?,
             Err(_) => newest.is_partial = true,
         }

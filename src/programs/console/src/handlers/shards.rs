@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{CachedReport, ClusterCache, RECENT_S, ShardsReport};
+use crate::cluster::{CachedReport, ClusterCache, ShardsReport};
+use crate::tuning::{SHARDS_AGE_PER_SHARD, SHARDS_REPORT_TIMEOUT, TRAFFIC_RECENT_S};
 use kvorum_access::AccessLevel;
 use kvorum_client::ShardInfo;
 use kvorum_gateway::lacks;
@@ -17,10 +17,6 @@ use kvorum_registration::console::ApiRequest;
 use kvorum_registration::console::text::{key_text, non_empty, non_zero};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, Timestamp, printable};
-
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// How much older the cached report may be for each shard, because a refresh costs more with more shards.
-const AGE_PER_SHARD: Duration = Duration::from_millis(4);
 
 /// Unlike the other replies, this one can be large. Serializing structs is several times faster than building a `Value`.
 #[derive(Serialize)]
@@ -70,8 +66,8 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
     let cluster = &ClusterCache::of(request);
     let (sample, cached) = tokio::join!(
-        cluster.traffic(RECENT_S),
-        cluster.report(TIMEOUT, AGE_PER_SHARD)
+        cluster.traffic(TRAFFIC_RECENT_S),
+        cluster.report(SHARDS_REPORT_TIMEOUT, SHARDS_AGE_PER_SHARD)
     );
     let report = last_report(&cached)?;
 
@@ -134,7 +130,7 @@ pub async fn find(request: &ApiRequest) -> Result<Value> {
 
     let report = last_report(
         &ClusterCache::of(request)
-            .report(TIMEOUT, AGE_PER_SHARD)
+            .report(SHARDS_REPORT_TIMEOUT, SHARDS_AGE_PER_SHARD)
             .await,
     )?;
     let internal_key = keyspace::user_key(&key);

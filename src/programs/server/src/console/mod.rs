@@ -4,10 +4,10 @@ mod samples;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 
+use crate::tuning::CONSOLE_SAMPLE_TIMEOUT;
 use kvorum_console::{ConsoleNode, NodeSample, SampleRequest};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement;
@@ -16,9 +16,6 @@ use kvorum_protocol::v1;
 use kvorum_registration::Registration;
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 pub use samples::ConsoleFeature;
-
-/// A node that needs longer is shown as unreachable.
-const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
 
 pub struct ConsoleHost {
     pub core: Arc<NodeLifecycle>,
@@ -53,7 +50,7 @@ impl ConsoleNode for ConsoleHost {
         Box::pin(async move {
             let member = self.core.member()?;
             let call = samples::CALL;
-            call.send(member.multiraft(), node, &request, SAMPLE_TIMEOUT)
+            call.send(member.multiraft(), node, &request, CONSOLE_SAMPLE_TIMEOUT)
                 .await
         })
     }

@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 use kvorum_control_plane::placement::redundancy;
 use kvorum_control_plane::status;
-use kvorum_member::measurements::{INTERVAL_MS, now_unix_ms};
+use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::tuning::TRAFFIC_INTERVAL_MS;
 use kvorum_multiraft::{Group, Role};
 use kvorum_platform::{AlignedTimer, usage};
 use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass};
@@ -49,7 +50,7 @@ impl Feature for ConsoleFeature {
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let mut timer = AlignedTimer::new(Duration::from_millis(INTERVAL_MS));
+            let mut timer = AlignedTimer::new(Duration::from_millis(TRAFFIC_INTERVAL_MS));
             let mut last: Option<(Instant, Duration)> = None;
             while stopping.run_until_cancelled(timer.tick()).await.is_some() {
                 let Some(used) = usage::cpu_time() else {

@@ -9,11 +9,11 @@
 //! only an optimization: if it is lost, the API server requests the progress itself, up to 100 ms later.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
+use crate::tuning::ETCD_LIST_TIMEOUT;
 use kvorum_etcd::ListListener;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{PeerCall, PeerCallClass};
@@ -27,8 +27,6 @@ pub const CALL: PeerCall<AnnouncedList, ()> =
     PeerCall::of_feature(45, "EtcdList", PeerCallClass::Features);
 
 kvorum_replica::peer_calls!(CALL);
-
-const TIMEOUT: Duration = Duration::from_millis(100);
 
 struct ListAnnouncements {
     listener: OnceLock<ListListener>,
@@ -69,7 +67,7 @@ pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     task::spawn(async move {
         let calls: Vec<_> = peers
             .into_iter()
-            .map(|peer| CALL.send(&multiraft, peer.id, &list, TIMEOUT))
+            .map(|peer| CALL.send(&multiraft, peer.id, &list, ETCD_LIST_TIMEOUT))
             .collect();
         for reply in futures::future::join_all(calls).await {
             if let Err(error) = reply {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::EtcdSettings;
+use crate::tuning::{ETCD_PING_INTERVAL, MAX_ETCD_WINDOW_BYTES, RECENT_TIMESTAMP_AGE};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord, EtcdTxnLocks, ListListener, MemberAlarm};
 use kvorum_gateway::{CallRoute, GatewayNode, PortSettings};
@@ -25,13 +26,6 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 pub use record::EtcdFeature;
 use record::EtcdRecordCall;
-
-/// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
-const MAX_WINDOW_BYTES: u32 = 256 * 1024;
-/// As in etcd, so that a paused client keeps its streams. TCP's keep-alive finds the clients that have disappeared.
-const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
-/// For this time, a timestamp is evidence that the system shard has a leader.
-const RECENT_TIMESTAMP_AGE: Duration = Duration::from_secs(1);
 
 /// Serves the etcd API until the node stops.
 pub fn serve(
@@ -47,10 +41,10 @@ pub fn serve(
     let window_bytes = u32::try_from(config.memory_mib.saturating_mul(128)).unwrap_or(u32::MAX);
     let settings = PortSettings {
         version: HttpVersion::Both,
-        stream_window_bytes: window_bytes.min(MAX_WINDOW_BYTES),
+        stream_window_bytes: window_bytes.min(MAX_ETCD_WINDOW_BYTES),
         // As in etcd. Otherwise, a request fails if its client sends it while the node closes the connection.
         idle_timeout: None,
-        keep_alive: PING_INTERVAL,
+        keep_alive: ETCD_PING_INTERVAL,
         ..settings.clone()
     };
     let etcd: EtcdSettings = config.settings();

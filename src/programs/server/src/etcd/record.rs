@@ -2,7 +2,6 @@
 //! shard.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -11,6 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{lists, replicas};
+use crate::tuning::ETCD_RECORD_TIMEOUT;
 use kvorum_etcd::{EtcdRecord, MemberAlarm};
 use kvorum_member::Member;
 use kvorum_pacing::Backoff;
@@ -28,7 +28,6 @@ pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> =
 kvorum_replica::peer_calls!(CALL);
 
 const RECORD: &str = "the state of the etcd API";
-const TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_ALARMS: usize = 256;
 
 /// What a call does. Repeating a call has no further effect.
@@ -45,7 +44,7 @@ pub enum EtcdRecordCall {
 
 /// Makes a call. Returns the record before the call, and a new timestamp.
 pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + ETCD_RECORD_TIMEOUT;
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
     let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
     match Backoff::REQUEST
@@ -91,7 +90,9 @@ async fn answer(
     call: EtcdRecordCall,
 ) -> Result<(EtcdRecord, Timestamp)> {
     let system = node.rows.system()?;
-    let records = node.rows.records(&system, Instant::now() + TIMEOUT / 2);
+    let records = node
+        .rows
+        .records(&system, Instant::now() + ETCD_RECORD_TIMEOUT / 2);
     records.check_leads()?;
 
     let change = |old: Option<EtcdRecord>, _| apply(old.unwrap_or_default(), &call).map(Some);

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use crate::tuning;
 use kvorum_platform::AlignedTimer;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;
@@ -11,16 +12,6 @@ use kvorum_requests::FeatureContext;
 use kvorum_shard::ResolvedTxns;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
-
-/// A replica that is in use receives five updates a second. If its data is older than this, it counts as cut off.
-const STALE_MS: u64 = 1000;
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// A shard with more changes in one interval is not counted, so that the count doesn't compete with its writes.
-const BUSY_CHANGES: u64 = 1000;
-/// A shard is counted again after this number of changes.
-const RECOUNT_CHANGES: u64 = 10_000;
-/// After fewer changes, a shard is counted again after this time, while its changelog still has them.
-const RECOUNT_TIME: Duration = Duration::from_secs(600);
 
 /// Lets a node that is cut off from the others serve serializable reads of the ranges `stored`.
 ///
@@ -33,7 +24,7 @@ pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<
     // transactions, and a large deletion holds its locks for seconds even in a healthy cluster.
     let is_stale = |replica: &Arc<Replica>| {
         let age_ms = replica.age_ms(replica.closed_ts());
-        age_ms.is_none_or(|age_ms| age_ms > STALE_MS)
+        age_ms.is_none_or(|age_ms| age_ms > tuning::REPLICA_STALE_MS)
     };
     if !needed.iter().any(is_stale) {
         return None;
@@ -84,8 +75,8 @@ struct LastCount {
 impl LastCount {
     fn is_outdated(&self, changes: u64) -> bool {
         let new_changes = changes.abs_diff(self.changes);
-        if self.began.elapsed() < RECOUNT_TIME {
-            return new_changes >= RECOUNT_CHANGES;
+        if self.began.elapsed() < tuning::RECOUNT_TIME {
+            return new_changes >= tuning::RECOUNT_CHANGES;
         }
         new_changes > 0
     }
@@ -94,7 +85,7 @@ impl LastCount {
 impl CountHistory {
     /// Returns whether to count the shard now, and if so, records the count. `changes` is its total number of changes.
     fn begin_count_if_due(&mut self, changes: u64) -> bool {
-        let is_busy = changes.abs_diff(self.changes_at_last_check) > BUSY_CHANGES;
+        let is_busy = changes.abs_diff(self.changes_at_last_check) > tuning::BUSY_CHANGES;
         self.changes_at_last_check = changes;
         if is_busy {
             return false;
@@ -117,7 +108,7 @@ impl CountHistory {
 pub async fn count_ahead(node: &FeatureContext) {
     let settings: crate::EtcdSettings = node.config.settings();
     let keys = keyspace::user_range(&KeyRange::prefix(settings.prefix));
-    let mut timer = AlignedTimer::new(COUNT_INTERVAL);
+    let mut timer = AlignedTimer::new(tuning::KEY_COUNT_INTERVAL);
     // After a split or merge, a shard starts with a new history.
     let mut histories: HashMap<(ShardId, Timestamp), CountHistory> = HashMap::new();
     loop {

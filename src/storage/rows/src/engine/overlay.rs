@@ -10,12 +10,11 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{Family, RowIter, View, WriteBatch, WrittenRows};
+use crate::tuning::MAX_SPARE_BYTES;
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
 /// Replacing a version writes a row to each of `current`, `history`, `request` and `changelog`.
 const ROWS_PER_VERSION: usize = 4;
-/// An allocation for a key or value has up to this much room for further ones.
-const MAX_SPARE_BYTES: usize = 8 * 1024;
 
 /// A view that includes the writes made through it. The writes are collected in a batch.
 pub struct Overlay<'v> {

@@ -21,10 +21,8 @@ use super::row::VersionRow;
 use super::row_format::{is_tombstone, tombstone_ts};
 use crate::engine::{Family, GcFilter, View, WriteBatch};
 use crate::shard_history;
+use crate::tuning::GARBAGE_PAGE_ROWS;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
-
-/// The number of rows of `garbage` that one call of [`delete_values`] reads.
-const GARBAGE_PAGE_ROWS: usize = 1024;
 
 /// Returns whether a row of `current`, `history` or `request` may be deleted. Always false for other families.
 ///

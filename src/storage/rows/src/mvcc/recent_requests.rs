@@ -22,10 +22,8 @@ use foldhash::fast::{FixedState, RandomState};
 
 use crate::engine::{Family, RowIter, View, WriteBatch};
 use crate::shard_history;
+use crate::tuning::GENERATION_ROWS;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
-
-/// The maximum number of rows in each of the two generations. It just fits into a hash table of 10 KiB.
-const GENERATION_ROWS: usize = 1792;
 
 struct Generation {
     /// Every row that was written after this timestamp is in this generation, or in the newer one.

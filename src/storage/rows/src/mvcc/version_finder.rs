@@ -21,14 +21,9 @@ use super::read::step_back;
 use super::{VersionRow, VersionSummary};
 use crate::engine::{Family, RowIter, View};
 use crate::shard_history;
+use crate::tuning::{MAX_FOUND_BYTES, ROWS_PER_STEP, STEPS_PER_TURN};
 use kvorum_types::{Direction, Result, ShardId, Timestamp};
 
-/// A step of a walk costs about as much as sweeping this many rows.
-const ROWS_PER_STEP: u64 = 128;
-/// A turn of the sweep is worth this many steps, so that opening it is a small part of its cost.
-const STEPS_PER_TURN: u64 = 4;
-/// The versions that the sweep keeps. This is more than a page of rows or changes needs.
-const MAX_FOUND_BYTES: usize = 3 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 pub struct VersionFinder<'v> {

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::txn::{Events, KEYS_PER_STEP, TargetTxn, of_target, read_each};
+use super::txn::{Events, TargetTxn, of_target, read_each};
 use crate::sink::batch::SinkBatch;
 use crate::sink::foreign_rows::ForeignRows;
+use crate::tuning::KEYS_PER_STEP;
 use crate::{ChangeEvent, Row, ScanOptions};
 use kvorum_types::{Expiry, KeyRange, Record, Result, Timestamp};
 

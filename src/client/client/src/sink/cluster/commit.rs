@@ -11,7 +11,6 @@
 //! | has no room for these guards | It reads all of the sink's ranges in which it changes keys. |
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -21,11 +20,9 @@ use super::txn::{Events, TargetTxn, does_not_fit, of_target, read_each};
 use crate::Row;
 use crate::sink::batch::SinkBatch;
 use crate::sink::event::SinkEvent;
+use crate::tuning::COMMIT_RANGE_TIMEOUT;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{Expiry, KeyRange, RequestId, Result, Timestamp, limits};
-
-/// The minimum time for a commit that reads ranges. The target scans all their rows.
-const RANGE_TIMEOUT: Duration = Duration::from_secs(240);
 
 impl TargetTxn {
     /// Commits events and the batch's checkpoint, unless the sink's record or one of the changed keys has changed. If there
@@ -199,7 +196,7 @@ impl TargetTxn {
         };
         let mut until = connection.deadline.until()?;
         if !commit.read_ranges.is_empty() {
-            until = until.max(Instant::now() + RANGE_TIMEOUT);
+            until = until.max(Instant::now() + COMMIT_RANGE_TIMEOUT);
         }
         connection
             .shared

@@ -24,15 +24,9 @@ use super::txn::{Events, TargetTxn};
 use crate::sink::batch::SinkBatch;
 use crate::sink::checkpoint::{Checkpoint, Position};
 use crate::sink::event::SinkEvent;
+use crate::tuning::{LEASE_COPY_MARGIN, LEASE_PRECISION, LEASE_SEARCH_INTERVAL};
 use crate::{Client, Row, ScanOptions};
 use kvorum_types::{Expiry, Result, limits};
-
-/// How long a copy outlasts its lease. This is the time that the sink has to notice a renewal at the last moment.
-const MARGIN: Duration = Duration::from_secs(5);
-/// The minimum time between two searches for keys that are due.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Two measurements of the same end of a lease can differ by this time.
-const PRECISION: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct LeasedKeys {
@@ -75,7 +69,8 @@ impl LeaseTimes {
         let longest = Duration::from_millis(limits::MAX_TTL_MS);
         for SinkEvent { change, .. } in events.values_mut() {
             if change.lease != 0 {
-                change.expiry = Expiry::from((self.of(change.lease) + MARGIN).min(longest));
+                change.expiry =
+                    Expiry::from((self.of(change.lease) + LEASE_COPY_MARGIN).min(longest));
             }
         }
     }
@@ -163,7 +158,7 @@ impl LeasedKeys {
         let now = Instant::now();
         if self
             .searched_at
-            .is_some_and(|at| now < at + SEARCH_INTERVAL)
+            .is_some_and(|at| now < at + LEASE_SEARCH_INTERVAL)
         {
             return Ok(Vec::new());
         }
@@ -190,7 +185,7 @@ impl LeasedKeys {
             let end = times.asked_at + remaining;
             let is_current = leased
                 .copied_end
-                .is_some_and(|copied| end <= copied + PRECISION);
+                .is_some_and(|copied| end <= copied + LEASE_PRECISION);
             if remaining.is_zero() || is_current {
                 leased.due_at = times.asked_at + remaining / 2;
             } else {

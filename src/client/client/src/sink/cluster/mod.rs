@@ -20,18 +20,12 @@ use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::target::{Target, TargetOptions, TargetState};
 use super::verify::Comparison;
+use crate::tuning::{CLEARED_ROWS, IMMINENT_EXPIRY_MS, KEYS_PER_STEP, MIN_QUIET_TIME};
 use crate::{Client, ClientBuilder, Row, ScanOptions};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after, printable};
 use leases::{LeaseTimes, LeasedKeys};
 use record::{Authorship, SinkRecord};
-use txn::{Events, KEYS_PER_STEP, TargetTxn, of_target};
-
-/// The number of rows that a rebuild deletes in one transaction.
-const CLEARED_ROWS: u64 = 4_000;
-/// A row that expires within this time is left to the target, because its deletion would conflict with the expiry.
-const IMMINENT_EXPIRY_MS: u64 = 2_000;
-/// The minimum time for which [`ClusterTarget::delete_expiring_rows`] keeps expiries out of ranges.
-const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
+use txn::{Events, TargetTxn, of_target};
 
 /// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions.
 ///

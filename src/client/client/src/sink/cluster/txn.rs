@@ -11,14 +11,9 @@ use crate::sink::batch::SinkBatch;
 use crate::sink::event::SinkEvent;
 use crate::sink::foreign_rows::ForeignRows;
 use crate::sink::info::SinkInfo;
+use crate::tuning::{KEYS_PER_STEP, SINK_CONCURRENT_SHARDS};
 use crate::{Client, Row, Scan, ScanOptions};
 use kvorum_types::{Error, ErrorKind, KeyRange, Record, Result, Timestamp, limits};
-
-/// The number of shards whose changelogs are read at a time.
-const CONCURRENT_SHARDS: usize = 16;
-
-/// The number of keys that are read or extended together.
-pub(super) const KEYS_PER_STEP: usize = 1_000;
 
 /// The last event of each key.
 pub(super) type Events = BTreeMap<Bytes, SinkEvent>;
@@ -100,7 +95,7 @@ impl TargetTxn {
                 reads.push(self.client.has_puts(range.clone(), after, up_to));
             }
         }
-        let results = futures::stream::iter(reads).buffer_unordered(CONCURRENT_SHARDS);
+        let results = futures::stream::iter(reads).buffer_unordered(SINK_CONCURRENT_SHARDS);
         match results.try_any(std::future::ready).await {
             Err(error) if error.kind == ErrorKind::TooOld => Ok(true),
             result => result.map_err(of_target),

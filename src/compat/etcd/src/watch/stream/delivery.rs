@@ -36,7 +36,7 @@ use crate::watch::group::WatcherGroup;
 use crate::watch::large;
 use crate::watch::progress::RequestedProgress;
 use crate::watch::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
-use kvorum_gateway::LIGHT_WORK_BYTES;
+use kvorum_gateway::tuning::LIGHT_WORK_BYTES;
 
 /// How far all groups of a stream have delivered their events.
 #[derive(Clone, Copy)]

@@ -25,7 +25,6 @@ mod steps;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::OptionFuture;
@@ -44,14 +43,11 @@ use crate::errors::{self, OrStatus};
 use crate::events::feed::{FeedId, ShardFeed};
 use crate::events::revision::{RevisionEvents, timestamp};
 use crate::pb::{WatchRequest, WatchResponse};
+use crate::tuning::{STREAM_CHECK_INTERVAL, STREAM_STALL_TIMEOUT};
 use kvorum_client::Client;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 
-/// How often a stream checks whether its feeds make progress.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A stream that requires a leader ends if it can't read the changelog for this time. Other streams keep waiting.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The memory for a stream without watchers, including the references to one batch of revisions.
 const STREAM_BYTES: usize = 8 * 1024;
 /// The id in responses that are not for a particular watcher.
@@ -199,7 +195,7 @@ impl WatchStream {
         Self {
             watchers: StreamWatchers::new(call.api.hub.clone(), node_client),
             notify_at: Instant::now() + call.api.node.progress_interval(),
-            check_at: Instant::now() + CHECK_INTERVAL,
+            check_at: Instant::now() + STREAM_CHECK_INTERVAL,
             call,
             requests: requests.chain(futures::stream::pending()).boxed(),
             allows_pieces,
@@ -320,7 +316,7 @@ impl WatchStream {
             return Ok(());
         }
 
-        self.check_at = now + CHECK_INTERVAL;
+        self.check_at = now + STREAM_CHECK_INTERVAL;
         self.requested_progress = self
             .requested_progress
             .map(|progress| progress.retried(&self.watchers));
@@ -328,7 +324,7 @@ impl WatchStream {
         // A feed that is silent doesn't end the stream while another one advances.
         let silences = self.watchers.feeds().map(ShardFeed::silence);
         let silence = silences.min().unwrap_or_default();
-        if silence >= STALL_TIMEOUT && self.call.requires_leader() {
+        if silence >= STREAM_STALL_TIMEOUT && self.call.requires_leader() {
             return Err(errors::no_leader());
         }
         Ok(())

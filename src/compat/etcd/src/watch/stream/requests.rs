@@ -1,7 +1,5 @@
 //! Handles the requests of a stream's client, and creates and cancels watchers.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -12,6 +10,7 @@ use crate::errors::OrStatus;
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::tuning::MIN_OUTAGE;
 use crate::watch::outage;
 use crate::watch::progress::RequestedProgress;
 use crate::watch::watcher::EtcdWatcher;
@@ -24,8 +23,6 @@ const WATCHER_BYTES: usize = 1024;
 const MAX_WATCHERS: usize = 32 * 1024;
 /// With this `watch_id`, the client lets the server choose the id of a new watcher.
 const AUTOMATIC_ID: i64 = 0;
-/// A request that has waited this long for a timestamp has met an outage.
-const MIN_OUTAGE: Duration = Duration::from_secs(1);
 
 /// The revisions that determine where a new watcher begins.
 struct WatchStart {

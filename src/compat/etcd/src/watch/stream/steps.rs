@@ -20,10 +20,11 @@ use tonic::Status;
 
 use super::delivery::distribute;
 use super::requests::denial;
-use super::{CatchUpStep, PendingResponse, STALL_TIMEOUT, WatchStream, interrupted};
+use super::{CatchUpStep, PendingResponse, WatchStream, interrupted};
 use crate::errors::{self, OrStatus};
 use crate::events::feed::FeedId;
 use crate::events::revision::event_bytes;
+use crate::tuning::STREAM_STALL_TIMEOUT;
 use crate::watch::catch_up::{self, ReservedRevisions};
 use crate::watch::outage;
 use crate::watch::unchanged::{self, UnchangedKey};
@@ -94,7 +95,7 @@ impl WatchStream {
             Err(error) if error.overloaded => return Err(errors::to_status(error)),
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 // Further steps retry.
-                if failing_since.elapsed() >= STALL_TIMEOUT && self.call.requires_leader() {
+                if failing_since.elapsed() >= STREAM_STALL_TIMEOUT && self.call.requires_leader() {
                     return Err(errors::with_details(errors::no_leader(), &error.message));
                 }
                 self.failing_since = Some(failing_since);

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tuning::MAX_BATCH_PAGE_TARGETS;
 use kvorum_temporal_visibility::ListQuery;
 use kvorum_temporal_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
 use kvorum_temporal_workflow::api::common::reset_options::Target;
@@ -34,7 +35,6 @@ use kvorum_temporal_workflow::{
 };
 
 const MAX_LISTED_TARGETS: usize = 1000;
-const MAX_PAGE_TARGETS: usize = 100;
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct BatchOperationRecord {
@@ -274,8 +274,8 @@ impl BatchOperationRecord {
     /// Returns the number of workflows per page. With a limited rate, a page takes about a second.
     pub fn page_size(&self) -> usize {
         match self.rate_per_s() {
-            Some(rate) => (rate as usize).clamp(1, MAX_PAGE_TARGETS),
-            None => MAX_PAGE_TARGETS,
+            Some(rate) => (rate as usize).clamp(1, MAX_BATCH_PAGE_TARGETS),
+            None => MAX_BATCH_PAGE_TARGETS,
         }
     }
 

@@ -23,9 +23,8 @@
 
 use std::mem::take;
 
-use super::record::{
-    MAX_WAITING_ACTIONS, PendingBackfill, PlannedStart, ScheduleRecord, WaitingAction,
-};
+use super::record::{PendingBackfill, PlannedStart, ScheduleRecord, WaitingAction};
+use crate::tuning::{MAX_PLANNED_STARTS, MAX_TIMES_PER_STEP, MAX_WAITING_FOR_BACKFILLS};
 use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
     AllowAll, BufferAll, BufferOne, CancelOther, TerminateOther,
 };
@@ -33,12 +32,6 @@ use kvorum_temporal_workflow::attributes::format_second;
 use kvorum_temporal_workflow::namespace::derived_uuid;
 use kvorum_temporal_workflow::time::{duration_ms, unix_ms};
 
-/// The maximum number of starts that are planned at once. It limits the size of the record.
-const MAX_PLANNED_STARTS: usize = 32;
-/// The maximum number of times that one call takes from the specification.
-const MAX_TIMES_PER_STEP: usize = 100;
-/// A backfill adds actions only while fewer than this are waiting. This leaves room for the specification and for triggers.
-const MAX_WAITING_FOR_BACKFILLS: usize = MAX_WAITING_ACTIONS / 2;
 /// How long a schedule is kept after its last change or action, if it has no more times.
 const FINISHED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 

@@ -16,7 +16,7 @@
 //! A start is stored, together with its workflow id and request id, before the driver performs it. After a
 //! crash, the next driver sends the same request again, so the workflow starts exactly once.
 
-mod record;
+pub(crate) mod record;
 
 mod effects;
 

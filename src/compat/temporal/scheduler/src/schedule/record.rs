@@ -27,7 +27,7 @@ use kvorum_temporal_workflow::calendar::{ActionTime, CompiledSpec};
 use kvorum_temporal_workflow::{ObjectName, Proto};
 
 /// The maximum number of actions that wait for the running workflow. Further actions are dropped.
-pub(super) const MAX_WAITING_ACTIONS: usize = 1000;
+pub(crate) const MAX_WAITING_ACTIONS: usize = 1000;
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ScheduleRecord {

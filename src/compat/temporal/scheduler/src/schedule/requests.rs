@@ -7,6 +7,7 @@
 use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
+use crate::tuning::REMEMBERED_REQUEST_IDS;
 use kvorum_temporal_workflow::api::common::{Memo, SearchAttributes};
 use kvorum_temporal_workflow::api::enums::{
     ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy,
@@ -33,7 +34,6 @@ const MAX_SPEC_BYTES: usize = 64 * 1024;
 const MAX_MEMO_BYTES: usize = 256 * 1024;
 const MAX_NOTE_BYTES: usize = 16 * 1024;
 const MAX_BACKFILLS: usize = 1000;
-const REMEMBERED_REQUESTS: usize = 16;
 const DEFAULT_CATCHUP_WINDOW_MS: u64 = 365 * 24 * 3_600_000;
 const MIN_CATCHUP_WINDOW_MS: u64 = 10_000;
 
@@ -233,7 +233,7 @@ impl ScheduleRecord {
 
     fn remember(&mut self, request_id: &str) {
         if !request_id.is_empty() {
-            self.recent_request_ids.truncate(REMEMBERED_REQUESTS - 1);
+            self.recent_request_ids.truncate(REMEMBERED_REQUEST_IDS - 1);
             self.recent_request_ids.push_front(request_id.to_owned());
         }
     }

@@ -18,16 +18,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use super::state::WorkflowEngine;
+use crate::tuning::{MANY_CHANGES, MARKS_PER_READ, MIN_MARK_AGE_MS};
 use kvorum_process_driver::ShardStore;
 use kvorum_temporal_visibility::index::{
     ListRows, ListSnapshot, is_mark, marks_range, update_index,
 };
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp};
-
-const MANY_CHANGES: u32 = 64;
-/// A bucket that has changed more recently is likely to change again.
-const MIN_MARK_AGE_MS: u64 = 3_000;
-const MARKS_PER_READ: usize = 64;
 
 /// A snapshot of the shard's rows. A metric counts the rows that are read from it.
 pub struct CountedSnapshot<'s> {

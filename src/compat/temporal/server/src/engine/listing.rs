@@ -27,7 +27,6 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -36,6 +35,7 @@ use tokio::time::Instant;
 use super::indexer::CountedSnapshot;
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
+use crate::tuning;
 use kvorum_memory::{CallMemory, ComputeLimiter};
 use kvorum_temporal_scheduler::batch::BatchOperationRecord;
 use kvorum_temporal_scheduler::schedule::ScheduleRecord;
@@ -49,28 +49,8 @@ use kvorum_temporal_workflow::keys::{
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind};
 use kvorum_types::{Result, Timestamp, codec};
 
-/// Most partitions contribute only a few schedules to a page.
-const SCHEDULES_PER_READ: usize = 16;
-/// A call takes at least this number of steps, so that it makes progress on a busy node. The number is high, because a list
-/// needs some steps in each partition before it finds its first run.
-const MIN_QUICK_STEPS: usize = 4_096;
-/// The minimum number of steps for a slow query, and for each partition of a list of schedules.
-const MIN_SLOW_STEPS: usize = 16;
-/// With a longer query, even a single row may take long.
-const MAX_QUICK_QUERY_BYTES: usize = 2 * 1024;
-const READ_ROWS: usize = 256;
-
-/// Rows are evaluated on a thread of the async runtime only for this time after each read.
-const MAX_INLINE_TIME: Duration = Duration::from_millis(1);
-/// After this time, a list or a count leaves the remaining rows to the next call, if it has taken its minimum steps.
-const SOFT_CALL_TIME: Duration = Duration::from_secs(1);
-/// After this time, a call ends even if it hasn't taken the minimum number of steps. The router waits twice as long.
-const HARD_CALL_TIME: Duration = Duration::from_secs(5);
-/// A list takes only the partitions whose first rows it can read in this time, and leaves the others to the next call.
-const MAX_PARTITIONS_TIME: Duration = Duration::from_millis(2_500);
-
 /// Calls `visit` for each row. Stops and returns `Break` as soon as `visit` does. If `is_slow` is true, or after
-/// [`MAX_INLINE_TIME`], `visit` runs through `evaluations`, so that it doesn't hold up the async runtime.
+/// `MAX_INLINE_TIME`, `visit` runs through `evaluations`, so that it doesn't hold up the async runtime.
 async fn visit_rows(
     evaluations: &ComputeLimiter,
     rows: ListRows,
@@ -79,7 +59,7 @@ async fn visit_rows(
 ) -> Result<ControlFlow<()>> {
     let began = Instant::now();
     for (key, row) in rows {
-        let flow = if is_slow || began.elapsed() > MAX_INLINE_TIME {
+        let flow = if is_slow || began.elapsed() > tuning::MAX_INLINE_TIME {
             evaluations.run(|| visit(key, row)).await?
         } else {
             visit(key, row)?
@@ -92,7 +72,7 @@ async fn visit_rows(
 }
 
 fn is_slow(scan: &ListScan) -> bool {
-    scan.query.len() > MAX_QUICK_QUERY_BYTES
+    scan.query.len() > tuning::MAX_QUICK_QUERY_BYTES
 }
 
 fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
@@ -117,13 +97,13 @@ struct CallBudget {
 impl CallBudget {
     fn new(began: Instant, is_slow: bool) -> Self {
         let min_steps = if is_slow {
-            MIN_SLOW_STEPS
+            tuning::MIN_SLOW_STEPS
         } else {
-            MIN_QUICK_STEPS
+            tuning::MIN_QUICK_STEPS
         };
         Self {
             began,
-            soft_deadline: Instant::now() + SOFT_CALL_TIME,
+            soft_deadline: Instant::now() + tuning::SOFT_CALL_TIME,
             steps: 0,
             min_steps,
         }
@@ -143,12 +123,12 @@ impl CallBudget {
         Instant::now() > self.soft_deadline
     }
 
-    /// Whether the call must end. For its first `min_steps` steps, it has the longer limit [`HARD_CALL_TIME`].
+    /// Whether the call must end. For its first `min_steps` steps, it has the longer limit `HARD_CALL_TIME`.
     fn is_spent(&self) -> bool {
         if self.steps > self.min_steps {
             return self.is_past_soft_deadline();
         }
-        Instant::now() > self.began + HARD_CALL_TIME
+        Instant::now() > self.began + tuning::HARD_CALL_TIME
     }
 }
 
@@ -174,7 +154,7 @@ async fn add_runs(
         // are done. Each read takes about as long as opening a partition. So stop opening further partitions once the
         // time so far and the time for the queued reads exceed the limit.
         let expected_time = began.elapsed() * (1 + scanner.first_reads_per_partition() as u32);
-        if expected_time > MAX_PARTITIONS_TIME {
+        if expected_time > tuning::MAX_PARTITIONS_TIME {
             break;
         }
     }
@@ -288,7 +268,7 @@ impl WorkflowEngine {
             // Each partition gets the minimum number of steps, so that the page advances.
             budget.reset_steps();
             while let Some(range) = rest {
-                let (rows, next) = snapshot.page(range, SCHEDULES_PER_READ).await?;
+                let (rows, next) = snapshot.page(range, tuning::SCHEDULES_PER_READ).await?;
                 let visit = |key: Bytes, row: Bytes| {
                     let position = key.slice(prefix_bytes..);
                     if !page.covers(&position) {
@@ -313,7 +293,7 @@ impl WorkflowEngine {
                 rest = next;
             }
 
-            if budget.began.elapsed() > MAX_PARTITIONS_TIME {
+            if budget.began.elapsed() > tuning::MAX_PARTITIONS_TIME {
                 break;
             }
         }
@@ -332,7 +312,7 @@ impl WorkflowEngine {
         for partition in partitions.by_ref() {
             self.add_partition_batches(page, partition, scan, at)
                 .await?;
-            if began.elapsed() > MAX_PARTITIONS_TIME {
+            if began.elapsed() > tuning::MAX_PARTITIONS_TIME {
                 break;
             }
         }
@@ -349,7 +329,11 @@ impl WorkflowEngine {
     ) -> Result<()> {
         let keys = listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]);
         let mut range = Some(keys);
-        while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
+        while let Some(rows) = self
+            .store
+            .next_page(&mut range, at, tuning::LIST_READ_ROWS)
+            .await?
+        {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
                 // Inverting the time sorts the newest first.
@@ -436,6 +420,7 @@ impl WorkflowEngine {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::time::Duration;
 
     use super::*;
     use kvorum_temporal_workflow::keys::WORKFLOW_LIST_INDEX;

@@ -6,14 +6,13 @@ use futures::future::join_all;
 
 use super::state::WorkflowEngine;
 use crate::calls::WorkflowCall;
+use crate::tuning::OUTBOX_BATCH_MESSAGES;
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::WorkKind;
 use kvorum_temporal_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
 use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName};
 use kvorum_types::codec;
 
-/// The maximum number of messages of one workflow that are in transit.
-const BATCH_MESSAGES: usize = 32;
 /// The memory for the delivery of a message, in addition to its data.
 const DELIVERY_BYTES: usize = 8 * 1024;
 
@@ -22,7 +21,7 @@ pub type OutboxMessages = Vec<(MessageKey, OutboxMessage)>;
 pub fn next_batch(workflow: &Workflow) -> OutboxMessages {
     workflow
         .outbox()
-        .take(BATCH_MESSAGES)
+        .take(OUTBOX_BATCH_MESSAGES)
         .map(|(key, message)| (*key, message.clone()))
         .collect()
 }

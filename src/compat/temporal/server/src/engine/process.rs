@@ -26,6 +26,7 @@ use super::state::{
 };
 use super::transition::ready_task;
 use crate::calls::{DispatchedTask, ShardCall};
+use crate::tuning::MANY_EVENTS;
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::{
     CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
@@ -37,9 +38,6 @@ use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
 use kvorum_types::codec::keyspace::partition_of_id;
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
-
-/// A workflow with more events stays in memory even if there are many others.
-const MANY_EVENTS: i64 = 200;
 
 /// The driver only distinguishes damaged data from errors that a retry may fix.
 fn for_driver(error: ApiError) -> Error {

@@ -22,6 +22,7 @@ use super::state::{
 };
 use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
+use crate::tuning::QUERY_REPEAT_AFTER;
 use kvorum_process_driver::{ChangeSubscription, ReadyTask, WaitDeadline};
 use kvorum_temporal_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
 use kvorum_temporal_workflow::api::enums::{
@@ -217,17 +218,15 @@ impl WorkflowEngine {
         mut answered: oneshot::Receiver<RespondQueryTaskCompletedRequest>,
         limit: &WaitDeadline,
     ) -> ApiResult<RespondQueryTaskCompletedRequest> {
-        // Queries change nothing, so one that may have been lost can simply be sent again.
-        const REPEAT_AFTER: Duration = Duration::from_secs(5);
         for attempt in 0.. {
             let is_first_attempt = attempt == 0;
             self.offer_query(&run.name, id, is_first_attempt);
             match limit
-                .wait(tokio::time::timeout(REPEAT_AFTER, &mut answered))
+                .wait(tokio::time::timeout(QUERY_REPEAT_AFTER, &mut answered))
                 .await?
             {
                 Some(Ok(answer)) => return answer.map_err(|_| timed_out()),
-                // `REPEAT_AFTER` has passed without an answer.
+                // `QUERY_REPEAT_AFTER` has passed without an answer.
                 Some(Err(_)) => {}
                 // The time limit of the call has passed.
                 None => break,

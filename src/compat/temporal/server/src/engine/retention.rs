@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use super::state::WorkflowEngine;
-use kvorum_process_driver::CONCURRENT_DELETIONS;
+use kvorum_process_driver::tuning::CONCURRENT_DELETIONS;
 use kvorum_temporal_visibility::index::decode_listing;
 use kvorum_temporal_workflow::keys::{WORKFLOW_LISTING, listing_start, namespace_prefix};
 use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};

@@ -23,6 +23,7 @@ use super::state::WorkflowEngine;
 use super::workers::key_of;
 use crate::calls::{DispatchedTask, EndpointCall, ShardCall, WorkflowCall};
 use crate::router::wait_ms;
+use crate::tuning::MAX_CALL_WAIT_MS;
 use kvorum_process_driver::{WaitDeadline, stopped};
 use kvorum_protocol::v1;
 use kvorum_temporal_workflow::api::service::{
@@ -33,9 +34,6 @@ use kvorum_temporal_workflow::machine::{CommandRejection, WorkflowTransition, ru
 use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 use kvorum_types::{Error, Result, codec};
-
-/// The longest time for which a call may wait.
-const MAX_WAIT_MS: u64 = 60_000;
 
 fn encode(reply: ApiResult<impl Serialize>) -> ApiResult<Bytes> {
     reply.map(|reply| codec::encode_message(&reply).into())
@@ -134,7 +132,7 @@ impl WorkflowEngine {
             return Err(stopped().into());
         }
 
-        let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
+        let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_CALL_WAIT_MS));
         let limit = WaitDeadline { until, cancelled };
         match call {
             ShardCall::Workflow(name, call) => {

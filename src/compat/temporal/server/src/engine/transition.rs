@@ -22,6 +22,7 @@ use super::state::{
 };
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
+use crate::tuning::{MAX_RECENT_EVENT_BYTES, MAX_RECENT_EVENTS};
 use kvorum_process_driver::{
     CachedProcess, FinishTag, Freshness, ProcessChange, QueueEvent, ReadyTask, TaskOffer,
 };
@@ -33,8 +34,6 @@ use kvorum_temporal_workflow::machine::{
 use kvorum_temporal_workflow::token::{TokenTask, WorkerToken};
 use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, require};
 
-/// The maximum size of the recent events of a workflow in memory.
-const MAX_RECENT_BYTES: usize = 16 * 1024;
 /// An operation records another pin only if the routing has changed since its last attempt.
 const MAX_RECORDED_PINS: u32 = 8;
 
@@ -395,12 +394,11 @@ fn snapshot(process: &CachedProcess<CachedWorkflow>) -> RunSnapshot {
 
 /// Keeps only as many of the latest events as the limits allow.
 fn trim(recent: &mut Vec<Arc<HistoryEvent>>) {
-    const MAX_RECENT_EVENTS: usize = 32;
     let mut size_bytes = 0;
     let mut kept = 0;
     for event in recent.iter().rev().take(MAX_RECENT_EVENTS) {
         size_bytes += event.encoded_len();
-        if size_bytes > MAX_RECENT_BYTES {
+        if size_bytes > MAX_RECENT_EVENT_BYTES {
             break;
         }
         kept += 1;

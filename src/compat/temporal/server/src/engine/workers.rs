@@ -9,20 +9,11 @@ use tokio::time::Instant;
 
 use crate::calls::{QueueKind, QueueName, TaskPoll};
 use crate::queues::OTHER_LABEL;
+use crate::tuning;
 use kvorum_temporal_workflow::api::enums::TaskQueueType;
 use kvorum_temporal_workflow::deployment::base_queue;
 use kvorum_temporal_workflow::observation::MetricLabels;
 
-/// A worker counts as running for this time after its poll would have ended.
-const GRACE: Duration = Duration::from_secs(5);
-/// For this time, a worker is listed in the description of its queue.
-const LISTED: Duration = Duration::from_secs(5 * 60);
-/// For this time after a worker's last poll, its rate limit applies to all workers of the queue.
-const RATE_TIME: Duration = Duration::from_secs(60);
-const MAX_WORKERS_PER_QUEUE: usize = 1_000;
-/// The memory for the recent queues and workers of a shard. Beyond half of it, new workers are not listed. Beyond all
-/// of it, new queues are not remembered: they still work, but are not sticky, and ignore the rates of workers.
-const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// Returns the key that identifies a queue in the engine's `TaskQueues`: one digit for the kind, the namespace, a zero byte,
@@ -82,7 +73,7 @@ impl RecentWorkers {
         let now = Instant::now();
         let mut queues = self.queues.lock();
         if !queues.contains_key(key) {
-            if !self.is_below(MAX_RECENT_BYTES) {
+            if !self.is_below(tuning::MAX_RECENT_WORKER_BYTES) {
                 return;
             }
             self.count_entry(key);
@@ -95,15 +86,15 @@ impl RecentWorkers {
         };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
         let poll_end = now + Duration::from_millis(poll.wait_ms);
-        queue.active_until = queue.active_until.max(poll_end + GRACE);
+        queue.active_until = queue.active_until.max(poll_end + tuning::WORKER_GRACE);
         if let Some(rate_per_s) = poll.rate_per_s {
             queue.rate_per_s = Some((rate_per_s, now));
         }
 
         for identity in &poll.identities {
             if !queue.workers.contains_key(identity) {
-                let has_room = queue.workers.len() < MAX_WORKERS_PER_QUEUE
-                    && self.is_below(MAX_RECENT_BYTES / 2);
+                let has_room = queue.workers.len() < tuning::MAX_WORKERS_PER_QUEUE
+                    && self.is_below(tuning::MAX_RECENT_WORKER_BYTES / 2);
                 if !has_room {
                     continue;
                 }
@@ -133,7 +124,7 @@ impl RecentWorkers {
     /// Returns the latest rate limit that a worker has asked for.
     pub fn rate_per_s(&self, key: &str) -> Option<f64> {
         let (rate_per_s, set_at) = self.queues.lock().get(key)?.rate_per_s?;
-        if set_at.elapsed() >= RATE_TIME {
+        if set_at.elapsed() >= tuning::WORKER_RATE_TIME {
             return None;
         }
         Some(rate_per_s)
@@ -176,7 +167,7 @@ impl RecentWorkers {
         for queue in queues.values_mut() {
             queue
                 .workers
-                .retain(|_, polled_at| polled_at.elapsed() < LISTED);
+                .retain(|_, polled_at| polled_at.elapsed() < tuning::POLLER_LISTED_TIME);
         }
 
         let unused = queues

@@ -7,19 +7,16 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::calls::{HeartbeatCall, WorkerScan};
+use crate::tuning;
 use kvorum_temporal_visibility::{ListPage, ListQuery};
 use kvorum_temporal_workflow::api::enums::WorkerStatus;
 use kvorum_temporal_workflow::api::worker::WorkerHeartbeat;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult};
 use kvorum_types::{Error, codec};
 
-/// For this time after its last heartbeat, a worker is listed.
-const LISTED: Duration = Duration::from_secs(5 * 60);
-const MAX_NAMESPACE_BYTES: usize = 8 * 1024 * 1024;
-const MAX_TOTAL_BYTES: usize = 4 * MAX_NAMESPACE_BYTES;
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 const SYSTEM_QUEUE_PREFIX: &str = "temporal-sys-";
 
@@ -85,7 +82,8 @@ impl WorkerRegistry {
         let total_bytes: usize = all.values().map(|known| known.size_bytes).sum();
         let own = all.entry(namespace).or_default();
         let others_bytes = total_bytes - own.size_bytes;
-        let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - others_bytes);
+        let max_bytes = tuning::MAX_NAMESPACE_HEARTBEAT_BYTES
+            .min(tuning::MAX_TOTAL_HEARTBEAT_BYTES - others_bytes);
         for heartbeat in heartbeats {
             let key = &heartbeat.worker_instance_key;
             let encoded = heartbeat.encode_to_vec();
@@ -163,7 +161,8 @@ impl WorkerRegistry {
     /// Forgets the workers that have stopped sending heartbeats.
     pub fn sweep(&self, now: Instant) {
         self.0.lock().retain(|_, own| {
-            own.workers.retain(|_, last| now < last.arrived_at + LISTED);
+            own.workers
+                .retain(|_, last| now < last.arrived_at + tuning::HEARTBEAT_LISTED_TIME);
             own.size_bytes = own
                 .workers
                 .iter()
@@ -177,13 +176,14 @@ impl WorkerRegistry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tuning::{HEARTBEAT_LISTED_TIME, MAX_NAMESPACE_HEARTBEAT_BYTES};
 
     #[test]
     fn a_full_namespace_refuses_only_its_own_new_workers_until_old_ones_expire() {
         let registry = WorkerRegistry::default();
         let record = |namespace: &str, key: usize| {
             let worker_instance_key = key.to_string();
-            let worker_identity = "x".repeat(MAX_NAMESPACE_BYTES / 8);
+            let worker_identity = "x".repeat(MAX_NAMESPACE_HEARTBEAT_BYTES / 8);
             let heartbeat = WorkerHeartbeat {
                 worker_instance_key,
                 worker_identity,
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(["a", "a", "b", "c", "d", "e"].map(fill), [7, 7, 7, 7, 7, 3]);
         registry.sweep(Instant::now());
         assert!(!record("a", 8));
-        registry.sweep(Instant::now() + LISTED);
+        registry.sweep(Instant::now() + HEARTBEAT_LISTED_TIME);
         assert!(record("a", 8));
     }
 }

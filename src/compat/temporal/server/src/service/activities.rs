@@ -4,12 +4,11 @@
 //! deleting, cancelling and terminating apply only to these. Pauses, resets and updates also apply to the activities of
 //! workflows.
 
-use std::time::Duration;
-
 use super::call::{Encoded, TemporalCall, ensure_id};
 use super::listing;
 use super::workflows::check_start;
 use crate::calls::WorkflowCall;
+use crate::tuning::ACTIVITY_LONG_POLL;
 use kvorum_temporal_workflow::api::activity::ActivityOptions;
 use kvorum_temporal_workflow::api::common::{WorkflowExecution, WorkflowType};
 use kvorum_temporal_workflow::api::service as rpc;
@@ -21,7 +20,6 @@ use kvorum_temporal_workflow::machine::{
 use kvorum_temporal_workflow::time::duration_ms;
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks};
 
-const LONG_POLL: Duration = Duration::from_secs(20);
 /// The workflow id of a standalone activity.
 const NO_WORKFLOW: &str = "";
 
@@ -114,7 +112,7 @@ pub async fn describe(
         .await?;
     call.send(
         &name,
-        WorkflowCall::DescribeActivity(Proto(request), call.wait_ms(LONG_POLL)),
+        WorkflowCall::DescribeActivity(Proto(request), call.wait_ms(ACTIVITY_LONG_POLL)),
     )
     .await
 }
@@ -133,7 +131,7 @@ pub async fn outcome(
         .await?;
     call.send(
         &name,
-        WorkflowCall::ActivityOutcome(request.run_id, call.wait_ms(LONG_POLL)),
+        WorkflowCall::ActivityOutcome(request.run_id, call.wait_ms(ACTIVITY_LONG_POLL)),
     )
     .await
 }

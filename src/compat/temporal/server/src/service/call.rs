@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::matching::TaskMatcher;
 use crate::calls::WorkflowCall;
 use crate::router::EngineRouter;
+use crate::tuning::DEADLINE_MARGIN;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_gateway::{AdmittedCall, CallRoute, GatewayNode, UserPermissions, lacks};
 use kvorum_protocol::convert::printable;
@@ -19,9 +20,6 @@ use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, checks};
 use kvorum_types::Error;
-
-/// A call that waits ends this long before the client's deadline, so that the client still receives the response.
-const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 
 /// The permission that a call needs for its namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -13,13 +13,12 @@
     reason = "SDKs still use the fields that contain a version as text"
 )]
 
-use std::time::Duration;
-
 use prost::Message;
 
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport, WorkflowCall};
 use crate::listing::page_entries;
+use crate::tuning::PROPAGATION_TIMEOUT;
 use kvorum_temporal_workflow::api::deployment::RoutingConfig;
 use kvorum_temporal_workflow::api::enums::TaskQueueType;
 use kvorum_temporal_workflow::api::service as rpc;
@@ -30,9 +29,6 @@ use kvorum_temporal_workflow::deployment::{
 use kvorum_temporal_workflow::machine::{check_options, pinned_runs_query};
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks, require};
-
-/// How long a change of the routing waits for unavailable shards. They receive it later.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies a request, and returns the namespace's deployments after it. The call must already be authorized.
 async fn change(

@@ -14,7 +14,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -22,13 +21,11 @@ use tokio::time::Instant;
 
 use crate::calls::{DispatchedTask, PollReply, QueueName, ShardCall, TaskPoll, WorkflowCall};
 use crate::router::EngineRouter;
+use crate::tuning::SHARD_WAIT;
 use kvorum_pacing::Backoff;
 use kvorum_temporal_workflow::ApiResult;
 use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_types::codec::keyspace::PARTITIONS;
-
-/// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
-const SHARD_WAIT: Duration = Duration::from_secs(10);
 
 /// What this node knows about one shard's part of a queue.
 #[derive(Default)]

@@ -4,7 +4,7 @@ use super::call::{NamespaceAccess, TemporalCall};
 use super::nexus::endpoints::check_not_target;
 use crate::calls::{NamespaceChange, ShardCall};
 use crate::listing::{check_page_token, page_entries};
-use crate::namespaces::MAX_AGE;
+use crate::tuning::MAX_NAMESPACE_AGE;
 use kvorum_temporal_visibility::ListPage;
 use kvorum_temporal_workflow::api::{operator, service as rpc};
 use kvorum_temporal_workflow::attributes::built_in_attributes;
@@ -35,7 +35,7 @@ pub(super) async fn change(
         let refresh = ShardCall::RefreshNamespace(name.to_owned());
         // A shard that misses this call sees the change when its cache expires.
         let _is_refreshed =
-            tokio::time::timeout(MAX_AGE, call.router.call_all::<()>(&refresh)).await;
+            tokio::time::timeout(MAX_NAMESPACE_AGE, call.router.call_all::<()>(&refresh)).await;
     }
     Ok(namespace)
 }

@@ -9,6 +9,7 @@ use super::deployments::join_version;
 use super::nexus::tasks::resolve_endpoints;
 use super::worker_list::record_attached;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, ShardCall, TaskPoll, WorkflowCall};
+use crate::tuning::{MIN_POLL_DEADLINE, WORKER_LONG_POLL};
 use kvorum_temporal_workflow::api::command::command::Attributes as Command;
 use kvorum_temporal_workflow::api::common::{Payloads, WorkerVersionCapabilities};
 use kvorum_temporal_workflow::api::deployment::WorkerDeploymentOptions;
@@ -22,9 +23,6 @@ use kvorum_temporal_workflow::machine::{
 };
 use kvorum_temporal_workflow::token::{self, TokenTask, WorkerToken};
 use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
-
-const LONG_POLL: Duration = Duration::from_secs(60);
-const MIN_POLL: Duration = Duration::from_secs(2);
 
 /// The fields that the polls for all kinds of tasks have in common.
 struct PollRequest {
@@ -50,7 +48,7 @@ async fn poll(call: &TemporalCall, request: PollRequest) -> ApiResult<Option<Dis
     } = request;
     call.namespace(&namespace).await?;
     if let Some(deadline) = call.admitted.head.deadline
-        && deadline < Instant::now() + MIN_POLL
+        && deadline < Instant::now() + MIN_POLL_DEADLINE
     {
         return Err(ApiError::precondition("Context timeout is too short."));
     }
@@ -66,7 +64,7 @@ async fn poll(call: &TemporalCall, request: PollRequest) -> ApiResult<Option<Dis
         Box::pin(join_version(call, &mut queue, version, &identity)).await?;
     }
 
-    let until = Instant::now() + Duration::from_millis(call.wait_ms(LONG_POLL));
+    let until = Instant::now() + Duration::from_millis(call.wait_ms(WORKER_LONG_POLL));
     let poll = TaskPoll {
         id: rand::random(),
         queue,

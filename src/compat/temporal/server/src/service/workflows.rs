@@ -4,11 +4,10 @@
 //! and returns the workflow's name). It then checks the request, fills in defaults, and sends a `WorkflowCall` to the
 //! workflow's shard, which does the work.
 
-use std::time::Duration;
-
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::{start_failed, update_failed};
+use crate::tuning::{QUERY_TIMEOUT, WORKFLOW_LONG_POLL};
 use kvorum_temporal_workflow::api::details::PermissionDeniedFailure;
 use kvorum_temporal_workflow::api::enums::{
     EventType, UpdateWorkflowExecutionLifecycleStage as Stage,
@@ -21,10 +20,6 @@ use kvorum_temporal_workflow::machine::run_id_in;
 use kvorum_temporal_workflow::nexus::{callback::check_callbacks, links::request_link};
 use kvorum_temporal_workflow::time::duration_ms;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
-
-/// The longest wait for new events, or for the next stage of an update. The client then calls again.
-const LONG_POLL: Duration = Duration::from_secs(20);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Authorizes and checks a start, fills in its defaults, and returns the name of the workflow.
 pub(super) async fn check_start(
@@ -184,7 +179,7 @@ pub async fn history(
         .await?;
     call.send(
         &name,
-        WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL)),
+        WorkflowCall::History(Proto(request), call.wait_ms(WORKFLOW_LONG_POLL)),
     )
     .await
 }
@@ -266,9 +261,9 @@ pub async fn update(
 /// Returns how long the shard may wait for an update to reach the requested stage.
 ///
 /// `wait_ms` normally ends 1 s before the caller's deadline, and the caller then repeats the call. With 2 s more, the
-/// wait outlasts any deadline below `LONG_POLL`. As in Temporal, the caller then times out instead of retrying forever.
+/// wait outlasts any deadline below `WORKFLOW_LONG_POLL`. As in Temporal, the caller then times out instead of retrying forever.
 fn update_wait_ms(call: &TemporalCall) -> u64 {
-    (call.wait_ms(LONG_POLL) + 2_000).min(LONG_POLL.as_millis() as u64)
+    (call.wait_ms(WORKFLOW_LONG_POLL) + 2_000).min(WORKFLOW_LONG_POLL.as_millis() as u64)
 }
 
 pub async fn poll_update(

@@ -36,14 +36,11 @@ use crate::entries::{EXECUTION_STATUS, all_statuses, status_name};
 use crate::filter::{AttributePredicate, ListFilter};
 use crate::query::ListQuery;
 use crate::syntax::QueryOperator;
+use crate::tuning::{MAX_CHEAP_OPERANDS, MAX_LOOKUPS};
 use kvorum_temporal_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
 use kvorum_temporal_workflow::api::is_open;
 use kvorum_temporal_workflow::attributes::AttributeValue;
 
-/// Each lookup needs a read in each partition.
-const MAX_LOOKUPS: usize = 32;
-/// A query with more operands is only evaluated for listing rows, where the caller controls the CPU time.
-const MAX_CHEAP_OPERANDS: usize = 64;
 const NS_PER_MS: i128 = 1_000_000;
 const ANY_TIME: RangeInclusive<u64> = 0..=u64::MAX;
 

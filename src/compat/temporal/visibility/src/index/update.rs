@@ -27,18 +27,16 @@ use super::rows::{
     SortKey, decode_listing, key_at, keys_in, read_or_default, sort_key_in, split_sort_key,
 };
 use super::terms::{ALL_RUNS, UNINDEXED_RUNS, age_group, group_term, run_terms, status_group};
+use crate::tuning::{ENOUGH_UPDATE_ROWS, UPDATE_READ_ROWS};
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal_workflow::time::unix_ms;
 use kvorum_types::{Result, TxnWrite, codec};
 
-/// A transaction takes no further bucket once it has this number of writes, or has read this number of runs.
-const ENOUGH_ROWS: usize = 1_000;
 /// Beyond one of these limits, the attributes of a bucket's remaining runs are not indexed.
 const MAX_BUCKET_TERMS: usize = 4_000;
 const MAX_BUCKET_ENTRIES: usize = 40_000;
 /// A bucket with more runs keeps its mark.
 const MAX_BUCKET_RUNS: i64 = 20_000;
-const READ_ROWS: usize = 64;
 
 #[derive(Default)]
 pub struct ListUpdate {
@@ -66,7 +64,7 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         .collect();
     for marks in buckets {
         // A transaction stays within one partition, and has a limited size.
-        let has_capacity = update.writes.len().max(read_runs) < ENOUGH_ROWS;
+        let has_capacity = update.writes.len().max(read_runs) < ENOUGH_UPDATE_ROWS;
         let bucket = match ListPartition::of_mark(&marks[0]) {
             Some((own, bucket)) if own == part && has_capacity => bucket,
             _ => {
@@ -131,7 +129,7 @@ impl BucketPostings {
         let prefix = part.listing();
         let mut rest = Some(keys_in(&prefix, bucket..bucket + BUCKET_MS));
         while let Some(range) = rest {
-            let (rows, next) = snapshot.page(range, READ_ROWS).await?;
+            let (rows, next) = snapshot.page(range, UPDATE_READ_ROWS).await?;
             // All kinds of runs share the prefix, so skip the rows of the other lists.
             for (key, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
                 match decode_listing(row) {

@@ -28,11 +28,7 @@ use super::fingerprint::fingerprint32;
 use super::version::{WorkerVersion, versioned_queue};
 use crate::api::enums::TaskQueueType;
 use crate::error::{ApiError, ApiResult};
-
-/// The time between two counts of a draining version's runs, and before the first.
-const DRAINAGE_INTERVAL_MS: u64 = 180_000;
-/// The minimum time between the decision to pin a run and the next count. The run is committed in this time.
-const PIN_GRACE_MS: u64 = 120_000;
+use crate::tuning::{DRAINAGE_INTERVAL_MS, PIN_GRACE_MS};
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Deployments {

@@ -35,14 +35,10 @@ use crate::error::{ApiError, ApiResult};
 use crate::limits::MAX_PAYLOAD_BYTES;
 use crate::time::optional_ms;
 use crate::token::WorkerToken;
+use crate::tuning::{DEFAULT_STICKY_TIMEOUT_MS, MAX_EAGER_ACTIVITIES, MAX_REPEATED_EVENTS};
 
-/// The maximum number of activities that a worker receives in the response.
-const MAX_EAGER_ACTIVITIES: usize = 16;
-/// The maximum number of events that a worker receives again because its speculative task was dropped.
-const MAX_REPEATED_EVENTS: i64 = 10;
 /// Stands for the completed event of a dropped task. Such a task has no commands, so no event refers to this id.
 const NO_COMPLETED_EVENT: i64 = 0;
-const DEFAULT_STICKY_TIMEOUT_MS: u64 = 5_000;
 
 /// The reason why a search attribute in a command is invalid. The caller checks them, because it knows the namespace.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

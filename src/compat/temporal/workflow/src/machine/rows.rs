@@ -15,11 +15,8 @@ use crate::api::history::HistoryEvent;
 use crate::api::service::DescribeWorkflowExecutionResponse;
 use crate::keys::{ObjectName, WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_PART};
 use crate::observation::{MetricEvent, MetricLabels};
+use crate::tuning::{MAX_ROW_BYTES, MAX_ROW_EVENTS};
 use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
-
-/// To read one event, the whole row has to be decoded. So rows are small.
-const MAX_ROW_EVENTS: usize = 64;
-const MAX_ROW_BYTES: usize = 128 * 1024;
 
 /// The result of a transition.
 #[derive(Debug, Default)]

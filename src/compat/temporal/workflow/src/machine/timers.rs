@@ -5,10 +5,7 @@ use super::transition::WorkflowTransition;
 use crate::api::enums::TimeoutType;
 use crate::api::history::TimerFiredEventAttributes;
 use crate::observation::MetricEvent;
-
-/// The maximum number of activities with heartbeat details that one transition times out or retries. These details can
-/// be large, so this limits the size of the transaction.
-const MAX_DUE_ACTIVITIES: usize = 4;
+use crate::tuning::MAX_DUE_ACTIVITIES;
 
 /// A deadline that has passed.
 struct ExpiredDeadline {

@@ -25,12 +25,10 @@ use crate::api::workflow::{
 };
 use crate::proto::{Proto, unwrapped};
 use crate::time::{earlier, optional_ms, timestamp};
+use crate::tuning::{MAX_NEXUS_BACKOFF_MS, NEXUS_REQUEST_TIMEOUT_MS};
 
 /// The header in which the API passes the id of a command's endpoint to the state machine. It is never recorded.
 pub const ENDPOINT_ID_HEADER: &str = "kvorum-endpoint-id";
-/// The time for which a request waits for its answer.
-pub const REQUEST_TIMEOUT_MS: u64 = 10_000;
-const MAX_BACKOFF_MS: u64 = 3_600_000;
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct PendingOperation {
@@ -176,8 +174,8 @@ impl PendingOperation {
         match self.phase {
             // If no worker takes the request, there is no separate `BackingOff` phase. The request spends that time in
             // its queue instead, so that a worker that returns receives it at once.
-            NexusPhase::Ready => Some(self.phase_ms + REQUEST_TIMEOUT_MS.max(backoff_ms)),
-            NexusPhase::Running => Some(self.phase_ms + REQUEST_TIMEOUT_MS),
+            NexusPhase::Ready => Some(self.phase_ms + NEXUS_REQUEST_TIMEOUT_MS.max(backoff_ms)),
+            NexusPhase::Running => Some(self.phase_ms + NEXUS_REQUEST_TIMEOUT_MS),
             NexusPhase::BackingOff => Some(self.phase_ms + backoff_ms),
             NexusPhase::Resolving | NexusPhase::Idle => None,
         }
@@ -191,7 +189,7 @@ impl PendingOperation {
         } else {
             &self.start_attempts
         };
-        (500_u64 << attempts.count.clamp(0, 20)).min(MAX_BACKOFF_MS)
+        (500_u64 << attempts.count.clamp(0, 20)).min(MAX_NEXUS_BACKOFF_MS)
     }
 
     pub fn due_ms(&self) -> Option<u64> {

@@ -12,8 +12,7 @@ use object_store::client::{
 };
 use object_store::{ClientConfigKey, ClientOptions};
 
-const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_UPLOAD_BYTES_PER_S: f64 = 8.0 * 1024.0;
+use crate::tuning::{DEFAULT_READ_TIMEOUT, MIN_UPLOAD_BYTES_PER_S};
 
 /// Returns the defaults, which variables such as `AWS_READ_TIMEOUT` override.
 pub(super) fn client_options() -> ClientOptions {

@@ -42,6 +42,7 @@ use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
 use crate::restore_record::{IMPORT, RecordedOptions, RestoreProgress, RestoreWriter};
 use crate::target::{covering_indexes, last_of_each_key};
+use crate::tuning::MAX_SNAPSHOT_CHECKPOINTS;
 use checks::Verification;
 use files::NeededFile;
 use kvorum_access::NameCollisions;
@@ -53,13 +54,6 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 use plan::{RestorePlan, TargetContents};
 use rename::Renaming;
 use system_state::SystemState;
-
-/// How many times at most the progress is stored while the files of a snapshot are written.
-///
-/// Storing it is costly for RocksDB. The restored keys arrive in order, so their SST files normally don't overlap, and
-/// move to the next level without a rewrite. But the progress record sorts before all restored keys. So an SST file that
-/// contains it overlaps all earlier ones, and must be rewritten.
-const MAX_SNAPSHOT_CHECKPOINTS: usize = 64;
 
 /// The result of a restore. A dry run reports what a restore would do, except for `writes`, `indexes` and `index_warnings`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -28,12 +28,10 @@ use std::hash::{DefaultHasher, Hasher};
 
 use super::RunningRestore;
 use crate::target::next_rows;
+use crate::tuning::MAX_TRACKED_KEYS;
 use kvorum_definitions::lease_keys;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Error, Result};
-
-/// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
-const MAX_TRACKED_KEYS: usize = 1_000_000;
 
 /// The leases whose keys are orphaned.
 enum MissingLeases {

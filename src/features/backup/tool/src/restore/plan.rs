@@ -13,8 +13,6 @@
 //! | yes | none, or untouched | the target is *occupied*, because other clients have written the data |
 //! | any | touched and abandoned | an error, until its data has been deleted |
 
-use std::time::Duration;
-
 use tokio::time::{Instant, sleep};
 
 use crate::catalogue::{self, BackupEntry};
@@ -23,13 +21,11 @@ use crate::restore_record::{
 };
 use crate::source::BackupSource;
 use crate::target::{has_keys_outside, has_rows, target_ranges};
+use crate::tuning::{VERSION_POLL_INTERVAL, VERSION_RAISE_TIMEOUT};
 use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_definitions::lease_keys;
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
-
-const RAISE_TIMEOUT: Duration = Duration::from_secs(8);
-const RAISE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The default number of replicas.
 const NODES_PER_RANGE: usize = 3;
@@ -154,9 +150,9 @@ async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
     let mut actual = cluster.cluster_version().await?;
 
     // A new cluster begins with the oldest version, and raises it within seconds.
-    let give_up_at = Instant::now() + RAISE_TIMEOUT;
+    let give_up_at = Instant::now() + VERSION_RAISE_TIMEOUT;
     while actual < needed && Instant::now() < give_up_at {
-        sleep(RAISE_POLL_INTERVAL).await;
+        sleep(VERSION_POLL_INTERVAL).await;
         actual = cluster.cluster_version().await?;
     }
     if actual >= needed {

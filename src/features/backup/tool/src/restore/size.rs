@@ -15,12 +15,10 @@ use super::files::{NeededFile, files_of};
 use super::orphans::hash;
 use super::rename::{self, user_key_bytes};
 use crate::target::{is_live, key_range};
+use crate::tuning::MAX_CHANGED_KEYS;
 use kvorum_backup_format::manifest::Section;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Result, Timestamp};
-
-/// Limits the memory of a pass. Each key is stored as a hash and a size, in 32 bytes.
-const MAX_CHANGED_KEYS: usize = 2_000_000;
 
 /// The amount of data in a restored state, without the keys that have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -1,11 +1,10 @@
 //! Restores the system records of a backup: leases, the definitions of indexes and sagas, and users.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, sleep};
 
 use super::RunningRestore;
 use crate::target::read_value;
+use crate::tuning::{UNIQUE_BUILD_TIMEOUT, UNIQUE_POLL_INTERVAL};
 use kvorum_access::{AccessRules, NameCollisions};
 use kvorum_client::Client;
 use kvorum_definitions::index::keys::index_records;
@@ -14,9 +13,6 @@ use kvorum_protocol::convert;
 use kvorum_protocol::v1::{BackupRow, IndexSpec};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
-
-const UNIQUE_BUILD_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RunningRestore<'_> {
     /// Writes the system records, except for the one with the users, which it returns.
@@ -110,7 +106,7 @@ impl RunningRestore<'_> {
                      index status {name}`, and repeat the command"
                 )));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(UNIQUE_POLL_INTERVAL).await;
         };
         self.report.index_warnings.push(format!(
             "index {name} rejects new duplicates, but answers only queries until it is unique again: {}",

@@ -8,15 +8,13 @@ use std::collections::BTreeMap;
 
 use super::orphans::hash;
 use crate::target::{covering_indexes, is_live, key_range, next_rows};
+use crate::tuning::MAX_TRACKED_VALUES;
 use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, IndexKind, UniqueValue};
 use kvorum_protocol::convert::printable_internal;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyPrefix, Result, Timestamp};
-
-/// Limits the memory for each index. A value needs about 100 bytes.
-const MAX_TRACKED_VALUES: usize = 1_000_000;
 
 pub(super) struct UniqueCheck {
     index: IndexDefinition,

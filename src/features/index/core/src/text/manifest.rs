@@ -15,14 +15,10 @@ use bytes::Bytes;
 use super::StoredRows;
 use super::encoding::{TextDecoder, TextEncoder};
 use super::words::text_format;
+use crate::tuning::{MAX_MERGED_BYTES, MERGE_FACTOR};
 use kvorum_definitions::index::IndexDefinition;
 use kvorum_definitions::index::keys::{INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
-
-/// The uncompressed size up to which segments are merged. It lets a merge fit into the transaction of a batch.
-pub(super) const MAX_MERGED_BYTES: u64 = 8 * 1024 * 1024;
-/// Adjacent segments are merged when they are together this many times as large as the oldest of them.
-const MERGE_FACTOR: u64 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct TextManifest {

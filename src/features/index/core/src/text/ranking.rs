@@ -18,6 +18,7 @@ use std::ops::Range;
 use itertools::Itertools;
 
 use super::manifest::TextSegment;
+use crate::tuning::MAX_RANKED_AHEAD;
 use kvorum_types::codec::ordered::take_u64;
 
 /// The parameters of BM25: how fast repetitions lose their effect, and how much the length of a document matters.
@@ -25,8 +26,6 @@ const K1: f64 = 1.2;
 const B: f64 = 0.75;
 /// The inverse document frequency of a phrase that is in at least half of the documents.
 const MIN_IDF: f64 = 1e-6;
-/// The number of hits that a page ranks for the following pages. They take 6 MiB. Tests need several rankings.
-const MAX_RANKED_AHEAD: usize = if cfg!(test) { 5_000 } else { 256 * 1024 };
 
 /// Sorts the best hit first, and hits with equal scores by their ids.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

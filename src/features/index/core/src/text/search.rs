@@ -28,17 +28,10 @@ use super::words::Analyser;
 use crate::items::{EntryItem, named_fields};
 use crate::page_token::PageToken;
 use crate::plan::QueryPlan;
+use crate::tuning::{HITS_PER_READ, SEARCH_WINDOW_BYTES};
 use crate::{Datum, FilterExpr, extract, layout};
 use kvorum_types::json::{JsonObject, JsonValue};
 use kvorum_types::{Result, Timestamp};
-
-/// The uncompressed size of the segments that are searched at a time. Tests need several windows.
-const WINDOW_BYTES: u64 = if cfg!(test) {
-    8 * 1024
-} else {
-    64 * 1024 * 1024
-};
-const HITS_PER_READ: usize = 100;
 
 /// A result of a search.
 #[derive(Clone, PartialEq, Debug)]
@@ -331,9 +324,9 @@ impl<'p> SearchReader<'p> {
         }
     }
 
-    /// Moves segments from the manifest to the window, until their size reaches [`WINDOW_BYTES`].
+    /// Moves segments from the manifest to the window, until their size reaches [`SEARCH_WINDOW_BYTES`].
     fn fill_window(&mut self) {
-        let mut left_bytes = WINDOW_BYTES;
+        let mut left_bytes = SEARCH_WINDOW_BYTES;
         while left_bytes > 0
             && let Some(segment) = self.manifest.segments.pop()
         {

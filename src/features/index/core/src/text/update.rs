@@ -22,9 +22,10 @@ use serde::{Deserialize, Serialize};
 
 use super::StoredRows;
 use super::encoding::{TextDecoder, TextEncoder, malformed};
-use super::manifest::{MAX_MERGED_BYTES, TextManifest, manifest_key};
+use super::manifest::{TextManifest, manifest_key};
 use super::segment::{self, SegmentRow, SegmentView};
 use crate::layout;
+use crate::tuning::MAX_MERGED_BYTES;
 use kvorum_definitions::index::IndexDefinition;
 use kvorum_definitions::index::keys::INDEX_ENTRY;
 use kvorum_types::Result;

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Projector, StopReason, WRITE_TIMEOUT};
+use super::{Projector, StopReason};
+use crate::tuning::WRITE_TIMEOUT;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_client::SubscribeOptions;
 use kvorum_index_core::{IndexCheckpoint, checkpoint_key, definition_key};

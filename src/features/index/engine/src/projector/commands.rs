@@ -8,13 +8,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::checkpoint::CurrentCheckpoint;
-use super::{Projector, StopReason, WRITE_TIMEOUT};
+use super::{Projector, StopReason};
+use crate::tuning::{REPLAY_PAGE_ROWS, WRITE_TIMEOUT};
 use kvorum_index_core::{DeadLetter, IndexState, ProjectionBatch, dead_letter_range};
 use kvorum_protocol::v1;
 use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result};
-
-/// The number of dead letters that a replay reads at a time.
-const REPLAY_PAGE_ROWS: usize = 500;
 
 pub enum ProjectorCommand {
     /// Continue an index, if it has halted at the given row.

@@ -17,26 +17,12 @@ use super::{Projector, StopReason};
 use crate::collect::BatchCollector;
 use crate::extraction::DistributedExtraction;
 use crate::stream::ProjectorStream;
+use crate::tuning;
 use crate::turns::Turn;
 use kvorum_changelog::Cursor;
 use kvorum_client::{Delivery, Since};
 use kvorum_index_core::{IndexCheckpoint, IndexState, ProjectionBatch};
 use kvorum_types::{Error, ErrorKind, Result};
-
-/// How long the projector collects changes before it writes them: this time, multiplied by the number of rows
-/// that changed in the previous batch, but at most [`MAX_BATCH_WAIT`]. So if many rows change, the projector
-/// writes fewer and larger transactions. These write fewer index rows in total, because changes to the same
-/// group are combined. If a caller waits for the index, the projector writes earlier.
-const BATCH_WAIT_PER_CHANGE: Duration = Duration::from_millis(2);
-const MAX_BATCH_WAIT: Duration = Duration::from_millis(100);
-/// How often the checkpoint is written while no indexed row changes. An old checkpoint is useless once the
-/// changelog has been truncated past it: the next projector would have to rebuild the index.
-const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the checkpoint is written while indexed rows change, but not in a way that affects the index. This is much
-/// shorter, because queries return the rows as of the checkpoint, and would otherwise return old values.
-const UNAFFECTED_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(400);
-/// How long the batches stay smaller after one of them was rolled back.
-const SMALL_BATCHES_TIME: Duration = Duration::from_secs(60);
 
 impl Projector {
     /// Applies the changes after the checkpoint, until there is a reason to stop.
@@ -117,10 +103,10 @@ impl Projector {
         }
     }
 
-    /// Forgets the rollbacks that are older than [`SMALL_BATCHES_TIME`], and returns the number of the others.
+    /// Forgets the rollbacks that are older than `SMALL_BATCHES_TIME`, and returns the number of the others.
     fn count_recent_rollbacks(&mut self) -> u32 {
         self.rollbacks
-            .retain(|at| at.elapsed() < SMALL_BATCHES_TIME);
+            .retain(|at| at.elapsed() < tuning::SMALL_BATCHES_TIME);
         self.rollbacks.len() as u32
     }
 
@@ -156,9 +142,9 @@ fn may_skip_write(current: &CurrentCheckpoint, batch: &ProjectionBatch) -> bool 
     let stays_ready =
         current.checkpoint.state == IndexState::Ready && next.state == IndexState::Ready;
     let interval = if next.changed_rows == current.stored.changed_rows {
-        IDLE_CHECKPOINT_INTERVAL
+        tuning::IDLE_CHECKPOINT_INTERVAL
     } else {
-        UNAFFECTED_CHECKPOINT_INTERVAL
+        tuning::UNAFFECTED_CHECKPOINT_INTERVAL
     };
     // `known_since` is when this node wrote or read the stored checkpoint.
     batch.is_empty() && stays_ready && current.known_since.elapsed() < interval
@@ -168,9 +154,9 @@ fn may_skip_write(current: &CurrentCheckpoint, batch: &ProjectionBatch) -> bool 
 fn batch_wait(before: &IndexCheckpoint, after: &IndexCheckpoint) -> Duration {
     let changed_rows = after.changed_rows.saturating_sub(before.changed_rows);
     let changed_rows = u32::try_from(changed_rows).unwrap_or(u32::MAX);
-    BATCH_WAIT_PER_CHANGE
+    tuning::BATCH_WAIT_PER_CHANGE
         .saturating_mul(changed_rows)
-        .min(MAX_BATCH_WAIT)
+        .min(tuning::MAX_BATCH_WAIT)
 }
 
 /// Detects whether the data after the checkpoint has been deleted. This data consists of changes

@@ -37,7 +37,6 @@ mod consume;
 mod write;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use derive_more::From;
 use tokio::sync::{mpsc, watch};
@@ -45,6 +44,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::feed::ChangeFeeds;
 use crate::store::IndexStore;
+use crate::tuning;
 use crate::turns::Turns;
 use crate::wire;
 use checkpoint::CurrentCheckpoint;
@@ -62,10 +62,6 @@ use kvorum_types::{Error, ReadAt, Result, Timestamp};
 
 pub use commands::{AwaitedCommand, ProjectorCommand};
 
-/// The time limit for one transaction, including its reads.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a halted projector reads the checkpoint again, in case another node has continued the index.
-const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const TRUNCATED: &str = "the changelog no longer contains the changes that the index needs next, or one \
                          deletion has too many: the index is rebuilt \
                          as soon as no other version of it is being built or held; until then, only stale \
@@ -74,8 +70,6 @@ const OTHER_TEXT_FORMAT: &str = "the index was built with other rules for words:
                                  version of it is being built or held; until then, searches fail";
 const BARE_LETTERS: &str = "the index can't examine the rows of its dead letters after an upgrade: it is rebuilt as soon as no \
                             other version of it is being built or held; until then, queries fail";
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The progress of a projector.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -131,12 +125,13 @@ impl Projector {
     /// Runs until the version is dropped. The caller aborts the task when this node no longer leads the
     /// shard.
     pub async fn run(mut self) {
-        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut backoff =
+            Backoff::new(tuning::MIN_PROJECTOR_BACKOFF, tuning::MAX_PROJECTOR_BACKOFF);
         loop {
             let began = Instant::now();
             match self.project().await {
                 Ok(()) => {}
-                Err(StopReason::CheckpointChanged) => sleep(MIN_BACKOFF).await,
+                Err(StopReason::CheckpointChanged) => sleep(tuning::MIN_PROJECTOR_BACKOFF).await,
                 Err(StopReason::Dropped) => return,
                 Err(StopReason::ChangelogTruncated(error)) => {
                     self.restart(&error.message, TRUNCATED).await;
@@ -144,7 +139,7 @@ impl Projector {
                 Err(StopReason::Failed(error)) => {
                     self.record_failure(&error);
                     // After a long run, a failure starts the backoff from the beginning.
-                    if began.elapsed() > MAX_BACKOFF {
+                    if began.elapsed() > tuning::MAX_PROJECTOR_BACKOFF {
                         backoff.reset();
                     }
                     backoff.wait().await;
@@ -186,7 +181,7 @@ impl Projector {
         current: &mut CurrentCheckpoint,
     ) -> Result<(), StopReason> {
         while current.checkpoint.is_halted() {
-            match timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
+            match timeout(tuning::HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
                 Ok(Some(command)) => self.handle_command(current, command).await?,
                 Ok(None) => return Err(StopReason::Dropped),
                 // Another node may have continued the index, so read the checkpoint again.
@@ -231,7 +226,7 @@ impl Projector {
 
         // This version will be replaced, so there is nothing to resume or replay. Confirm these commands
         // anyway, so that their callers don't wait until the deadline.
-        let next_attempt = Instant::now() + MAX_BACKOFF;
+        let next_attempt = Instant::now() + tuning::MAX_PROJECTOR_BACKOFF;
         while let Ok(Some(awaited)) = timeout_at(next_attempt, self.commands.recv()).await {
             awaited.answer(Ok(()));
         }
@@ -286,7 +281,7 @@ impl Projector {
             return Ok(None);
         }
         let key = manifest_key(&self.definition);
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let deadline = Instant::now() + tuning::WRITE_TIMEOUT;
         let (_, manifest) = self.store.get(key, ReadAt::Latest, deadline).await?;
         match manifest {
             Some(manifest) => text_format_mismatch(&self.definition, &manifest.value),

@@ -6,29 +6,18 @@
 //! The transaction has the checkpoint's key in its read set, so it fails if another projector writes that key after the
 //! start timestamp. `start_timestamp` ensures that none has written it before.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::checkpoint::CurrentCheckpoint;
-use super::{Projector, StopReason, WRITE_TIMEOUT};
+use super::{Projector, StopReason};
+use crate::tuning;
 use crate::turns::Turn;
 use kvorum_index_core::{IndexCheckpoint, IndexKind, ProjectionBatch};
 use kvorum_types::bugs;
 use kvorum_types::{
     ConflictReason, Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite,
 };
-
-/// How long the commit timestamp of the last checkpoint can serve as the start timestamp of the next
-/// transaction. A transaction with an older start timestamp may be rejected.
-const MAX_START_AGE: Duration = Duration::from_secs(30);
-/// If that commit timestamp can't be used, the start timestamp is at most this old.
-const RECENT_START_AGE: Duration = Duration::from_secs(1);
-/// The number of rows per read in the search for the next expiry.
-const EXPIRY_PAGE_ROWS: usize = 256;
-/// A batch that reads more rows of segments is large, however few changes it has.
-const MAX_SMALL_MERGE_ROWS: usize = 32;
 
 impl Projector {
     /// Returns an empty batch that continues at `current`.
@@ -44,7 +33,7 @@ impl Projector {
         batch: ProjectionBatch,
         mut turn: Option<Turn>,
     ) -> Result<(), StopReason> {
-        let mut deadline = Instant::now() + WRITE_TIMEOUT;
+        let mut deadline = Instant::now() + tuning::WRITE_TIMEOUT;
         // On a full disk, a built index still follows the deletions, but the initial scan must wait.
         if current.checkpoint.is_scanning() {
             self.check_space().await?;
@@ -94,11 +83,11 @@ impl Projector {
     ) -> Result<Timestamp, StopReason> {
         // If this node has recently written the checkpoint, start at that commit. The checkpoint is certainly `current` at
         // this timestamp, so no read is needed.
-        if current.is_own && current.known_since.elapsed() < MAX_START_AGE {
+        if current.is_own && current.known_since.elapsed() < tuning::MAX_START_AGE {
             return Ok(current.commit_ts);
         }
 
-        let recent = self.store.recent(RECENT_START_AGE).await?;
+        let recent = self.store.recent(tuning::RECENT_START_AGE).await?;
         let at = ReadAt::Snapshot(recent.max(current.commit_ts));
         let (start, stored) = self.store.get(self.checkpoint_key(), at, deadline).await?;
         match stored {
@@ -125,9 +114,9 @@ impl Projector {
 
         // The rows of a text index name the segments that the batch changes. Merging these takes long.
         let segment_keys = batch.segment_keys(&stored)?;
-        if segment_keys.len() > MAX_SMALL_MERGE_ROWS && turn.is_none() {
+        if segment_keys.len() > tuning::MAX_SMALL_MERGE_ROWS && turn.is_none() {
             *turn = Some(self.large_batches.take().await);
-            *deadline = Instant::now() + WRITE_TIMEOUT;
+            *deadline = Instant::now() + tuning::WRITE_TIMEOUT;
         }
         stored.extend(self.store.values(&segment_keys, start, *deadline).await?);
         let stored_bytes: usize = stored.values().map(Bytes::len).sum();
@@ -156,7 +145,7 @@ impl Projector {
                     range.clone(),
                     Direction::Forward,
                     at,
-                    EXPIRY_PAGE_ROWS,
+                    tuning::EXPIRY_PAGE_ROWS,
                     deadline,
                 )
                 .await?;

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::{UniqueSnapshot, has_all_dead_letters, read_state, read_stored_state};
 use super::{expired, violations};
 use crate::store::IndexStore;
+use crate::tuning;
 use crate::wire::version_ref;
 use kvorum_client::Client;
 use kvorum_definitions::index::keys::{INDEX_OWNER, index_prefix};
@@ -43,13 +44,6 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     ConstraintStage, Direction, ErrorKind, KeyRange, ReadAt, Result, TxnPart, TxnWrite,
 };
-
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_STEP_ROWS: usize = 2_000;
-const PROJECTOR_WAIT: Duration = Duration::from_millis(100);
-const BLOCKED_WAIT: Duration = Duration::from_secs(1);
-const SWEEP_WAIT: Duration = Duration::from_secs(10);
-const MIN_CHANGES_PER_SWEEP: u64 = 1_000;
 
 pub struct UniqueIndexBuilder {
     store: IndexStore,
@@ -84,7 +78,7 @@ impl UniqueIndexBuilder {
             client,
             definition,
             id,
-            step_rows: MAX_STEP_ROWS,
+            step_rows: tuning::MAX_UNIQUE_STEP_ROWS,
             is_enforced: false,
             is_reported: false,
             sweep: None,
@@ -98,7 +92,7 @@ impl UniqueIndexBuilder {
         loop {
             match self.step().await {
                 Ok(pause) => {
-                    self.step_rows = (self.step_rows * 2).min(MAX_STEP_ROWS);
+                    self.step_rows = (self.step_rows * 2).min(tuning::MAX_UNIQUE_STEP_ROWS);
                     backoff.reset();
                     sleep(pause).await;
                 }
@@ -122,7 +116,7 @@ impl UniqueIndexBuilder {
         let snapshot = &latest(&store, &definition).await?;
         // The projector creates the checkpoint when it starts this version.
         let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id)).await? else {
-            return Ok(PROJECTOR_WAIT);
+            return Ok(tuning::PROJECTOR_WAIT);
         };
         let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
 
@@ -139,7 +133,7 @@ impl UniqueIndexBuilder {
             Some(UniqueState::Scanning { next, found }) => self.scan(snapshot, next, found).await?,
             Some(UniqueState::Blocked(found)) => {
                 if violations::remaining(snapshot, &found).await?.is_some() {
-                    return Ok(BLOCKED_WAIT);
+                    return Ok(tuning::BLOCKED_WAIT);
                 }
                 self.begin_scan(snapshot, TxnPart::default()).await?;
             }
@@ -149,7 +143,7 @@ impl UniqueIndexBuilder {
             Some(UniqueState::Complete { sweep_at_changes }) => {
                 return self.maintain(snapshot, &checkpoint, sweep_at_changes).await;
             }
-            Some(UniqueState::Ended) => return Ok(SWEEP_WAIT),
+            Some(UniqueState::Ended) => return Ok(tuning::SWEEP_WAIT),
         }
         Ok(Duration::ZERO)
     }
@@ -167,9 +161,9 @@ impl UniqueIndexBuilder {
         if checkpoint.is_scanning() {
             let is_building = checkpoint.state == IndexState::Building;
             return Ok(if is_building {
-                PROJECTOR_WAIT
+                tuning::PROJECTOR_WAIT
             } else {
-                BLOCKED_WAIT
+                tuning::BLOCKED_WAIT
             });
         }
         if !self.is_reported {
@@ -177,7 +171,7 @@ impl UniqueIndexBuilder {
             return Ok(Duration::ZERO);
         }
         if checkpoint.changed_rows < sweep_at_changes {
-            return Ok(SWEEP_WAIT);
+            return Ok(tuning::SWEEP_WAIT);
         }
         self.sweep(snapshot, checkpoint.changed_rows).await?;
         Ok(Duration::ZERO)
@@ -289,7 +283,7 @@ impl UniqueIndexBuilder {
             Some(next) => UniqueState::Scanning { next, found },
             None if !found.is_empty() => UniqueState::Blocked(found),
             None => UniqueState::Complete {
-                sweep_at_changes: MIN_CHANGES_PER_SWEEP,
+                sweep_at_changes: tuning::MIN_CHANGES_PER_SWEEP,
             },
         };
         self.commit(snapshot, part, Some(state)).await
@@ -326,7 +320,7 @@ impl UniqueIndexBuilder {
         let state = match page.next {
             Some(_) => None,
             None => Some(UniqueState::Complete {
-                sweep_at_changes: changed_rows + MIN_CHANGES_PER_SWEEP.max(kept_rows / 2),
+                sweep_at_changes: changed_rows + tuning::MIN_CHANGES_PER_SWEEP.max(kept_rows / 2),
             }),
         };
         match self.commit(snapshot, deletions, state).await {
@@ -357,7 +351,11 @@ impl UniqueIndexBuilder {
         part.reads.sort_unstable();
         part.reads.dedup();
         self.store
-            .commit_part(snapshot.at, part, Instant::now() + STEP_TIMEOUT)
+            .commit_part(
+                snapshot.at,
+                part,
+                Instant::now() + tuning::UNIQUE_STEP_TIMEOUT,
+            )
             .await
             .map(drop)
     }
@@ -406,7 +404,7 @@ async fn latest<'a>(
         store,
         definition,
         at: store.now().await?,
-        deadline: Instant::now() + STEP_TIMEOUT,
+        deadline: Instant::now() + tuning::UNIQUE_STEP_TIMEOUT,
     })
 }
 
@@ -458,7 +456,7 @@ pub async fn add_progress(
 
 /// Stops checking writes for a version that is being deleted. Afterwards, no transaction writes its owner rows.
 pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let deadline = Instant::now() + tuning::UNIQUE_STEP_TIMEOUT;
     let Some(definition) = unique_definition(store, id, deadline).await? else {
         return Ok(());
     };

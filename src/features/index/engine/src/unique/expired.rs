@@ -12,12 +12,10 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 
 use super::snapshot::{UniqueSnapshot, delete_absent};
+use crate::tuning::{CONCURRENT_EXPIRED_KEYS, EXPIRED_KEYS_PER_COMMIT};
 use kvorum_client::ScanOptions;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, TxnPart};
-
-const KEYS_PER_COMMIT: usize = 1_000;
-const CONCURRENT_KEYS: usize = 16;
 
 /// Deletes the rows in a range of user keys that had expired at the snapshot.
 pub async fn delete_in(snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result<()> {
@@ -35,7 +33,7 @@ pub async fn delete_in(snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result
         {
             delete_absent(&mut part, keyspace::user_key(&row.key));
         }
-        if part.writes.len() >= KEYS_PER_COMMIT || (row.is_none() && !part.is_empty()) {
+        if part.writes.len() >= EXPIRED_KEYS_PER_COMMIT || (row.is_none() && !part.is_empty()) {
             let part = std::mem::take(&mut part);
             let store = snapshot.store;
             store
@@ -52,5 +50,6 @@ pub async fn delete_in(snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result
 pub async fn delete_among(snapshot: &UniqueSnapshot<'_>, keys: Vec<Bytes>) -> Result<()> {
     let delete = |key| delete_in(snapshot, KeyRange::single(key));
     let keys = futures::stream::iter(keys).map(Ok);
-    keys.try_for_each_concurrent(CONCURRENT_KEYS, delete).await
+    keys.try_for_each_concurrent(CONCURRENT_EXPIRED_KEYS, delete)
+        .await
 }

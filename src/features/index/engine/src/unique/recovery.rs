@@ -7,18 +7,15 @@
 //!
 //! If the version is replaced before it becomes active, it keeps checking writes until its successor has the marker.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::snapshot::read_state;
 use crate::store::IndexStore;
+use crate::tuning::RECOVERY_TIMEOUT;
 use kvorum_client::Client;
 use kvorum_index_core::{IndexVersionId, UniqueState, checkpoint_key, recovery_marker_key};
 use kvorum_types::{Conflict, ConflictReason, Error, ReadAt, Result, Timestamp, TxnWrite};
-
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fails while a version [is rescanning](is_rescanning). `state` is its state at the timestamp `at`.
 pub(super) async fn check_writable(
@@ -73,7 +70,7 @@ pub async fn pass_on_marker(
     name: &str,
     id: IndexVersionId,
 ) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     if !has_marker(store, id, ReadAt::Latest, deadline).await? {
         return Ok(());
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::store::IndexStore;
+use crate::tuning::SNAPSHOT_ROWS_PER_READ;
 use kvorum_index_core::{
     DuplicateKeys, IndexCheckpoint, IndexDefinition, IndexVersionId, OwnerAssignment, RowError,
     UniqueState, UniqueValue, ValuesByKey, checkpoint_key,
@@ -184,12 +185,11 @@ impl UniqueSnapshot<'_> {
         written: ValuesByKey,
         deletions: &[KeyRange],
     ) -> Result<(TxnPart, Vec<DuplicateKeys>)> {
-        const ROWS_PER_READ: usize = 500;
         let mut assignment = OwnerAssignment {
             written,
             owners: BTreeMap::new(),
         };
-        for rows in assignment.owner_rows().chunks(ROWS_PER_READ) {
+        for rows in assignment.owner_rows().chunks(SNAPSHOT_ROWS_PER_READ) {
             let owners = self.store.values(rows, self.at, self.deadline).await?;
             // The owners' keys can be much larger than the request.
             kvorum_memory::charge(owners.values().map(Bytes::len).sum())?;

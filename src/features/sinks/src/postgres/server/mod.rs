@@ -20,15 +20,15 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::connection::Connection;
 use super::failure::{self, NO_PASSWORD, NO_TLS};
+use crate::tuning::{POSTGRES_CONNECT_TIMEOUT, POSTGRES_REQUEST_TIMEOUT};
 use crate::{Options, errors};
 use parameters::{Environment, Parameters};
 pub use syntax::has_keywords;
 use tls::{PasswordSource, Route, TlsSettings, Transport};
 use verifier::Verification;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_PORT: u16 = 5432;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -115,8 +115,8 @@ impl Server {
         let parameters = Parameters::new(text, options.is_url_secret, environment)?;
         let timeout_s = parameters.get("connect_timeout").map(str::trim);
         let timeout = match timeout_s.map(str::parse::<i32>) {
-            None => CONNECT_TIMEOUT,
-            Some(Ok(..=0)) => REQUEST_TIMEOUT,
+            None => POSTGRES_CONNECT_TIMEOUT,
+            Some(Ok(..=0)) => POSTGRES_REQUEST_TIMEOUT,
             Some(Ok(seconds)) => Duration::from_secs(seconds.unsigned_abs().into()),
             Some(Err(_)) => return Err(malformed("connect_timeout", "a number of seconds")),
         };

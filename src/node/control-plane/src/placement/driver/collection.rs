@@ -9,25 +9,17 @@ use std::sync::Arc;
 use futures::future::join_all;
 use tokio::time::{Duration, Instant};
 
-use super::{DriverRound, INTERVAL, MAX_INTERVAL, REPORT_TIMEOUT};
+use super::DriverRound;
 use crate::placement::calls::{self, NodeReport};
 use crate::placement::cluster_report::{ClusterReport, KnownShards};
 use crate::placement::leaderless::LeaderlessShards;
 use crate::placement::record::PlacementRecord;
+use crate::tuning;
 use kvorum_context::cluster_map;
 use kvorum_member::measurements::now_unix_ms;
 use kvorum_multiraft::LeaderToken;
 use kvorum_placement::{ClusterView, PlacementNode};
 use kvorum_types::{ErrorKind, NodeId, NodeRecord, Result};
-
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this node has become the leader of the system shard, the driver waits this long before it balances
-/// leaderships. Other shards may still be electing their leaders, and an unnecessary transfer would interrupt
-/// a shard's writes for a moment.
-const BALANCE_AFTER: Duration = Duration::from_secs(30);
-/// If more time than this has passed since the last cluster report, the driver doesn't know how long
-/// each node has been down. It then counts the time from the new cluster report.
-const MAX_REPORT_GAP: Duration = Duration::from_secs(15);
 
 /// A cluster report that is kept for the console and the health checks, so that they don't poll the nodes again.
 pub struct CachedReport {
@@ -50,7 +42,7 @@ impl DriverRound<'_> {
         let system = &self.system;
         system.check_leads()?;
         let term = system.group().leadership().token();
-        let records = self.records(Instant::now() + VERSION_TIMEOUT);
+        let records = self.records(Instant::now() + tuning::READ_VERSION_TIMEOUT);
         let read_version = records.cluster_version();
         let version = self
             .driver
@@ -62,7 +54,12 @@ impl DriverRound<'_> {
         let nodes = self.known_nodes(record)?;
         let request = record.report_request(&nodes);
         let ask = |node: &NodeRecord| {
-            calls::REPORT.send(member.multiraft(), node.id, &request, REPORT_TIMEOUT)
+            calls::REPORT.send(
+                member.multiraft(),
+                node.id,
+                &request,
+                tuning::DRIVER_REPORT_TIMEOUT,
+            )
         };
         let replies = join_all(nodes.iter().map(ask)).await;
 
@@ -79,7 +76,7 @@ impl DriverRound<'_> {
                 reports.insert(node.id, report);
             }
         }
-        let is_settled = contacts.began.elapsed() >= BALANCE_AFTER;
+        let is_settled = contacts.began.elapsed() >= tuning::BALANCE_AFTER;
         drop(contacts);
 
         // Describe each shard, whether or not it has a leader.
@@ -155,7 +152,7 @@ impl DriverRound<'_> {
     /// or if the next one is overdue.
     pub async fn last_report(&self, max_age: Duration) -> Result<Arc<CachedReport>> {
         let term = self.system.group().leadership().token();
-        let max_age = max_age.min(MAX_INTERVAL + INTERVAL);
+        let max_age = max_age.min(tuning::MAX_DRIVER_INTERVAL + tuning::DRIVER_INTERVAL);
         let requested_at = Instant::now();
         let recent = || {
             let last = self.driver.last_report.lock().clone()?;
@@ -227,7 +224,7 @@ impl LastContacts {
         // the grace period starts again.
         if self.term != term {
             *self = Self::new(term);
-        } else if self.collected.elapsed() > MAX_REPORT_GAP {
+        } else if self.collected.elapsed() > tuning::MAX_REPORT_GAP {
             self.last_replies.clear();
         }
         self.collected = Instant::now();

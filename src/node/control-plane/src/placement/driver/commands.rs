@@ -1,10 +1,11 @@
 //! Sends the driver's decisions as commands to the leaders of their shards, and stores them in the [`PlacementRecord`].
 
+use super::DriverRound;
 use super::departures::Departures;
-use super::{COMMAND_TIMEOUT, DriverRound};
 use crate::placement::calls::{self, PlacementCommand};
 use crate::placement::cluster_report::ClusterReport;
 use crate::placement::record::{PlacementEvent, PlacementRecord};
+use crate::tuning::DRIVER_COMMAND_TIMEOUT;
 use kvorum_placement::{PlacementAction, PlacementDecision, PlannedMove};
 use kvorum_types::{Result, ShardId};
 
@@ -77,7 +78,12 @@ impl DriverRound<'_> {
         }
         let leader = cluster_report.leader(command.shard)?;
         calls::COMMAND
-            .send(self.member.multiraft(), leader, &command, COMMAND_TIMEOUT)
+            .send(
+                self.member.multiraft(),
+                leader,
+                &command,
+                DRIVER_COMMAND_TIMEOUT,
+            )
             .await
     }
 

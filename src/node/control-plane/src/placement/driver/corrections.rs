@@ -9,9 +9,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::COMMAND_TIMEOUT;
 use crate::placement::calls::{self, NewReplica};
 use crate::placement::cluster_report::ClusterReport;
+use crate::tuning::DRIVER_COMMAND_TIMEOUT;
 use kvorum_member::Member;
 use kvorum_multiraft::MultiRaft;
 use kvorum_platform::task;
@@ -83,12 +83,12 @@ async fn send_one(multiraft: &MultiRaft, correction: Correction) -> Result<()> {
     match correction {
         Correction::Create { node, replica } => {
             calls::CREATE_REPLICA
-                .send(multiraft, node, &replica, COMMAND_TIMEOUT)
+                .send(multiraft, node, &replica, DRIVER_COMMAND_TIMEOUT)
                 .await
         }
         Correction::Remove { node, shard } => {
             calls::REMOVED
-                .send(multiraft, node, &shard, COMMAND_TIMEOUT)
+                .send(multiraft, node, &shard, DRIVER_COMMAND_TIMEOUT)
                 .await
         }
     }

@@ -6,19 +6,15 @@
 //!
 //! The driver itself marks a node as lost if it is down, and a newer node has taken its address.
 
-use super::{DriverRound, REPORT_TIMEOUT};
+use super::DriverRound;
 use crate::placement::calls;
 use crate::placement::cluster_report::ClusterReport;
 use crate::placement::record::PlacementRecord;
+use crate::tuning::{DRIVER_REPORT_TIMEOUT, REPLACED_AFTER_MS};
 use kvorum_context::cluster_map;
 use kvorum_placement::{ClusterView, OperatorState};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{NodeId, NodeRecord, Operation, Result};
-
-/// If a node is down for this long, and another node has its address, the data of the node that is down is
-/// considered lost. If the node had only moved to a new address, it would have replied from there much
-/// earlier.
-const REPLACED_AFTER_MS: u64 = 20_000;
 
 /// The nodes that take their next step in this round.
 pub(super) struct Departures {
@@ -63,7 +59,12 @@ impl DriverRound<'_> {
             if record.removed.contains(node) {
                 // Ignore errors, because the removal is complete without this call.
                 let _ = calls::REPORT
-                    .send(self.member.multiraft(), *node, &request, REPORT_TIMEOUT)
+                    .send(
+                        self.member.multiraft(),
+                        *node,
+                        &request,
+                        DRIVER_REPORT_TIMEOUT,
+                    )
                     .await;
             }
         }

@@ -11,8 +11,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::net::snapshot_protocol::{CHUNKS_WAITING, SnapshotRequest};
+use crate::net::snapshot_protocol::SnapshotRequest;
 use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel};
+use crate::tuning::CHUNKS_WAITING;
 use kvorum_protocol::internal::v1;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
 use kvorum_types::{Error, Result, codec};

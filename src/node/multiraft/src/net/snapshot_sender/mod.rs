@@ -29,17 +29,12 @@ use crate::log::reader::Log;
 use crate::storage::snapshot::{SnapshotData, SnapshotSource};
 use crate::storage::state_machine::GroupSnapshot;
 use crate::transport::Transport;
+use crate::tuning::{COMPARISON_RATE_FACTOR, CONCURRENT_SNAPSHOTS};
 use crate::{Timing, TypeConfig, Vote};
 use kvorum_pacing::RateLimiter;
 use kvorum_protocol::internal::v1;
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 use transfer::Transfer;
-
-/// The maximum number of snapshots that a node sends at the same time. The view of each keeps write buffers in memory.
-const SENDS_AT_A_TIME: usize = 2;
-/// Comparisons may read this multiple of `Timing::snapshot_bytes_per_s`. Unlike sent rows, compared ones are neither
-/// transferred, nor written twice by the receiver.
-const COMPARISON_RATE_FACTOR: f64 = 4.0;
 
 /// Sends the snapshots of all groups of a node, within shared limits.
 pub(crate) struct SnapshotSender {
@@ -65,7 +60,7 @@ impl SnapshotSender {
         let compared_kib_per_s = kib_per_s * COMPARISON_RATE_FACTOR;
         Self {
             transport,
-            permits: Arc::new(Semaphore::new(SENDS_AT_A_TIME)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_SNAPSHOTS)),
             throttle: Mutex::new(RateLimiter::new(kib_per_s, 1)),
             comparison_throttle: Mutex::new(RateLimiter::new(compared_kib_per_s, 1)),
             stall: timing.snapshot_stall,

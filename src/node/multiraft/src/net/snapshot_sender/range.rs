@@ -20,15 +20,15 @@ use tokio::time::Instant;
 
 use super::client::{SnapshotClient, TransferError, TransferResult, stalled};
 use super::transfer::Transfer;
-use crate::net::link_backoff::MAX_TIMEOUT;
 use crate::net::snapshot_protocol::{
-    CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase, SnapshotRequest,
+    CompareReply, EarlierRange, OfferReply, RangeBase, SnapshotRequest,
 };
 use crate::net::snapshot_reader::SnapshotReader;
 use crate::storage::snapshot_delta::{
     BlockCursor, BlockSet, RangeBounds, RangeSummary, ReusedBlocks, row_bytes,
 };
 use crate::storage::snapshot_ranges::{RangeHasher, SnapshotRange};
+use crate::tuning::{MAX_COPY_TIMEOUT, MAX_RANGE_BYTES};
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
 use kvorum_types::bugs::{self, Bug};
@@ -152,7 +152,7 @@ impl RangeSender<'_, '_> {
     /// it keeps them for this snapshot. Otherwise, it returns the hashes of the blocks of its base.
     async fn compare(&self, range: &SnapshotRange) -> TransferResult<CompareReply> {
         let request = SnapshotRequest::Compare(range.clone());
-        let reply = self.client.ask(request, MAX_TIMEOUT).await?;
+        let reply = self.client.ask(request, MAX_COPY_TIMEOUT).await?;
         reached("snapshot_range_compared");
         Ok(reply)
     }
@@ -224,8 +224,8 @@ impl RangeSender<'_, '_> {
         };
 
         // On a slow link, many chunks can still be on their way.
-        let Ok(result) = tokio::time::timeout(MAX_TIMEOUT, reply).await else {
-            return Err(stalled(MAX_TIMEOUT));
+        let Ok(result) = tokio::time::timeout(MAX_COPY_TIMEOUT, reply).await else {
+            return Err(stalled(MAX_COPY_TIMEOUT));
         };
         result?;
         reached("snapshot_range_sent");

@@ -26,19 +26,15 @@ use crate::log::reader::Log;
 use crate::net::changed_keys::ChangedKeys;
 use crate::net::link_backoff::LinkBackoff;
 use crate::net::snapshot_copies::{CopyPhase, ReplicaCopy};
-use crate::net::snapshot_protocol::{MAX_RANGE_BYTES, OfferReply, SnapshotRequest};
+use crate::net::snapshot_protocol::{OfferReply, SnapshotRequest};
 use crate::net::snapshot_reader::{OpenedSnapshot, SnapshotReader};
 use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
+use crate::tuning::{MAX_INTERRUPTION, MAX_RANGE_BYTES, RANGES_PER_SNAPSHOT};
 use kvorum_pacing::Backoff;
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
 use kvorum_rows::engine::SharedEngine;
 use kvorum_types::{Error, NodeId, Result};
-
-/// The size of a range is that of its snapshot divided by this number, within limits.
-const RANGES_PER_SNAPSHOT: u64 = 32;
-/// The longest time for which an interrupted transfer keeps its view.
-const MAX_INTERRUPTION: Duration = Duration::from_secs(300);
 
 /// The transfer of one snapshot, over any number of connections.
 pub(super) struct Transfer<'a> {

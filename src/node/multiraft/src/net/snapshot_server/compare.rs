@@ -32,20 +32,16 @@ use tokio::time::Instant;
 
 use super::SnapshotCall;
 use crate::AppliedRecord;
-use crate::net::snapshot_protocol::{
-    CompareReply, EarlierRange, MAX_RANGE_BYTES, OfferReply, RangeBase,
-};
+use crate::net::snapshot_protocol::{CompareReply, EarlierRange, OfferReply, RangeBase};
 use crate::storage::bootstrap::check_free;
 use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
 use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
 use crate::storage::staged_ranges::{self, StagedRanges};
+use crate::tuning::{MAX_BASE_FACTOR, MAX_RANGE_BYTES};
 use kvorum_disk_policy::snapshots;
 use kvorum_platform::reached;
 use kvorum_types::{Error, Result};
-
-/// A comparison reads at most this multiple of a range's size from the base, which is larger after many deletions.
-const MAX_BASE_FACTOR: u64 = 4;
 
 /// The rows that the receiver has from some position up to `limit`.
 struct BoundedBase {

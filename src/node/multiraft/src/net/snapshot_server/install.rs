@@ -3,8 +3,6 @@
 //! Each range is either *staged* next to the store, or *kept*: the outdated replica already has its rows. Raft passes the
 //! snapshot on to the state machine, which replaces the rows.
 
-use std::time::Duration;
-
 use openraft::storage::Snapshot;
 use tonic::Status;
 
@@ -12,15 +10,12 @@ use super::{SnapshotCall, aborted};
 use crate::core::{Env, RaftCore};
 use crate::disk_budget::SpaceBackoff;
 use crate::net::incoming_copy::IncomingCopy;
-use crate::net::snapshot_protocol::MAX_RANGE_BYTES;
 use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::snapshot::{ReceivedSnapshot, SnapshotData};
 use crate::storage::snapshot_ranges::RowPosition;
+use crate::tuning::{INSTALL_APPLY_TIMEOUT, MAX_RANGE_BYTES};
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_types::codec;
-
-/// How long an installation waits until the replica has applied its committed entries.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl SnapshotCall {
     /// Checks that the ranges form the snapshot, and hands it to Raft. Returns openraft's encoded response.
@@ -105,7 +100,7 @@ async fn wait_until_committed_is_applied(group: &Group) -> Result<(), Status> {
         .await;
     if let Some(committed) = committed.map_err(not_running)? {
         group
-            .wait_applied(committed.index, APPLY_TIMEOUT)
+            .wait_applied(committed.index, INSTALL_APPLY_TIMEOUT)
             .await
             .map_err(aborted)?;
     }

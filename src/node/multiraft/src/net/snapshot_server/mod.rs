@@ -20,11 +20,11 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 use tonic::{Status, Streaming};
 
-use super::link_backoff::MAX_TIMEOUT;
 use super::snapshot_protocol::{CompareReply, SnapshotRequest};
 use crate::storage::snapshot::check_group;
 use crate::storage::staged_ranges;
 use crate::transport::{LocalIdentity, refusal};
+use crate::tuning::MAX_COPY_TIMEOUT;
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1;
@@ -157,11 +157,11 @@ async fn next_chunk(
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
     // A chunk can take long on a slow link. Pings detect a dead sender.
-    let received = tokio::time::timeout(MAX_TIMEOUT, chunks.message());
+    let received = tokio::time::timeout(MAX_COPY_TIMEOUT, chunks.message());
     match group.closing.run_until_cancelled(received).await {
         Some(Ok(chunk)) => chunk,
         Some(Err(_)) => Err(Status::deadline_exceeded(format!(
-            "no chunk received for {MAX_TIMEOUT:?}"
+            "no chunk received for {MAX_COPY_TIMEOUT:?}"
         ))),
         None => Err(Status::unavailable("the replica is stopping")),
     }

@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::{SnapshotCall, aborted, next_chunk};
-use crate::net::snapshot_protocol::CHUNKS_WAITING;
 use crate::storage::snapshot_delta::{ReusedBlocks, ReusedRows};
 use crate::storage::snapshot_ranges::{SnapshotRange, SnapshotSpans};
 use crate::storage::staged_ranges::{self, RangeReceiver};
+use crate::tuning::CHUNKS_WAITING;
 use kvorum_disk_policy::snapshots;
 use kvorum_platform::{reached, thread};
 use kvorum_protocol::internal::v1;

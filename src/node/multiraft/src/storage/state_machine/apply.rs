@@ -34,6 +34,7 @@ use super::{NewShard, ReplicaStateMachine};
 use crate::keys::RecordKind;
 use crate::storage::bootstrap;
 use crate::storage::records::{self, AppliedRecord};
+use crate::tuning::{APPLY_BLOCKING_BYTES, APPLY_CHUNK_BYTES, APPLY_CHUNK_ENTRIES};
 use crate::{ApplyResponse, LogEntry, TypeConfig};
 use kvorum_platform::{reached, task};
 use kvorum_raft_log::entry::{LogId, counted_bytes};
@@ -42,13 +43,6 @@ use kvorum_rows::mvcc::DeletedSpans;
 use kvorum_shard::ShardState;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, ShardId};
-
-/// The maximum number of entries that are applied in one batch.
-const CHUNK_ENTRIES: usize = 256;
-/// No more entries are added to a batch once it has this size in bytes.
-pub(super) const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
-/// A batch of this size is applied on a thread for blocking work.
-const BLOCKING_BYTES: u64 = 512 * 1024;
 
 pub(super) struct Chunk {
     /// Each entry has a responder if it was proposed on this node.
@@ -71,7 +65,7 @@ impl Chunk {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     {
-        while self.entries.len() < CHUNK_ENTRIES && self.size_bytes < CHUNK_BYTES {
+        while self.entries.len() < APPLY_CHUNK_ENTRIES && self.size_bytes < APPLY_CHUNK_BYTES {
             let Some(Some(next)) = source.next().now_or_never() else {
                 break;
             };
@@ -104,7 +98,7 @@ impl ReplicaStateMachine {
             mut entries,
             size_bytes,
         } = chunk;
-        if size_bytes < BLOCKING_BYTES && self.replica.engine.has_capacity() {
+        if size_bytes < APPLY_BLOCKING_BYTES && self.replica.engine.has_capacity() {
             let timer = &self.replica.write_timer;
             let result = timer.measure(ReadTier::Memory, || {
                 self.apply_chunk(&mut entries, ReadTier::Memory)

@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::OwnedMutexGuard;
 
-use super::apply::CHUNK_BYTES;
 use super::{ReplicaStateMachine, RowCoordination};
 use crate::keys::RecordKind;
 use crate::storage::absorbed::ReplicaFence;
@@ -21,6 +20,7 @@ use crate::storage::records::{self, InstallingRecord, SnapshotMeta};
 use crate::storage::replica_data::ReplicaData;
 use crate::storage::row_deletion::delete_unshared_histories;
 use crate::storage::snapshot::SnapshotData;
+use crate::tuning::APPLY_CHUNK_BYTES;
 use kvorum_platform::{reached, task};
 use kvorum_rows::engine::{Durability, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
@@ -34,7 +34,7 @@ impl ReplicaStateMachine {
             // The snapshot comes from a replica in the same process.
             SnapshotData::Source(source) => {
                 let engine = replica.engine.clone();
-                let copy = move || source.copy_to(&*engine, CHUNK_BYTES);
+                let copy = move || source.copy_to(&*engine, APPLY_CHUNK_BYTES);
                 task::run_blocking("copying a snapshot", copy).await?
             }
         };

@@ -27,24 +27,19 @@
 //! It is *unconfirmed* while its owner still waits, or has a provisional value from a commit that may have failed. The
 //! locks and the waiting commands form one queue, in which a *ticket* is the sequence number of an entry.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::table::{LockState, UnreplicatedLock, Waiter, WaiterKind};
 use super::{AcquireResult, UnreplicatedLocks};
 use crate::lock_waits::holds_locks_elsewhere;
+use crate::tuning::HOLDER_TIMEOUT;
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::{
     Condition, Decision, Expect, Expiry, KeyRange, Operation, Outcome, RequestId, TxnCommand,
     TxnOutcome, TxnWrite, limits,
 };
-
-/// How long a command waits if its transaction holds locks itself. It is short, because the deadlock detector doesn't know
-/// about the waits of commands.
-const HOLDER_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl UnreplicatedLocks {
     /// Waits for the locks that exist now on the keys of a command, except for keys that its transaction has locked.

@@ -7,10 +7,8 @@ use super::UnreplicatedLocks;
 use super::admission::blocked_ranges;
 use super::table::{LockState, LockTable, UnreplicatedLock};
 use crate::lock_report::{ListedLock, LockOwner, LockStatus, Obstacle};
+use crate::tuning::MAX_CANCELLED_OWNERS;
 use kvorum_types::{KeyRange, Operation, PublicTxnId, RequestId};
-
-/// The number of cancelled owners that a shard remembers.
-const MAX_CANCELLED: usize = 256;
 
 impl UnreplicatedLock {
     fn describe_owner(&self) -> LockOwner {
@@ -102,7 +100,7 @@ impl UnreplicatedLocks {
                 return Vec::new();
             };
             table.release(owner);
-            if table.cancelled.len() == MAX_CANCELLED {
+            if table.cancelled.len() == MAX_CANCELLED_OWNERS {
                 table.cancelled.pop_front();
             }
             table.cancelled.push_back(owner);

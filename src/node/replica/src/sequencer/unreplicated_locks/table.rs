@@ -43,12 +43,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{AcquireResult, LockOptions};
 use crate::lock_report::Requester;
+use crate::tuning::{MAX_LOCK_TABLE_BYTES, MAX_RELEASED_ROUNDS};
 use crate::wait_times::WaitTimes;
 use kvorum_types::{KeyRange, limits};
 
-/// The maximum memory for the locks of a shard.
-const MAX_BYTES: usize = 4 * 1024 * 1024;
-const MAX_RELEASED_ROUNDS: usize = 1024;
 const LOCK_OVERHEAD_BYTES: usize = 1024;
 /// A lock expires unless it is renewed, because its owner may crash.
 const TTL: Duration = Duration::from_millis(limits::LOCK_TTL_MS);
@@ -343,7 +341,7 @@ impl LockTable {
             .map(|range| size_of::<KeyRange>() + range.size_bytes());
         let size_bytes = LOCK_OVERHEAD_BYTES + sizes.sum::<usize>();
         let used_bytes: usize = self.locks.iter().map(|lock| lock.size_bytes).sum();
-        if used_bytes > 0 && used_bytes + size_bytes > MAX_BYTES {
+        if used_bytes > 0 && used_bytes + size_bytes > MAX_LOCK_TABLE_BYTES {
             return None;
         }
 

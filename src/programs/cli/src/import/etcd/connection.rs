@@ -11,6 +11,10 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::tuning::{
+    ETCD_CALL_TIMEOUT, ETCD_CONNECT_TIMEOUT, ETCD_FIRST_PAGE_KEYS, ETCD_PAGE_BYTES,
+    MAX_ETCD_PAGE_KEYS, MAX_ETCD_RESPONSE_BYTES,
+};
 use kvorum_etcd::pb::auth_client::AuthClient;
 use kvorum_etcd::pb::kv_client::KvClient;
 use kvorum_etcd::pb::lease_client::LeaseClient;
@@ -22,15 +26,8 @@ use kvorum_protocol::v1::{BackupReply, BackupRow};
 use kvorum_tls::{Connector, TlsFiles};
 use kvorum_types::{Error, ErrorKind, Result, key_after};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// In etcd's API, this byte is the smallest key, and as a `range_end`, it means that the range has no end.
 const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
-/// The number of keys in a page while the size of the values is unknown.
-const FIRST_PAGE_KEYS: usize = 16;
-const MAX_PAGE_KEYS: usize = 10_000;
-const PAGE_BYTES: usize = 16 * 1024 * 1024;
-const MAX_RESPONSE_BYTES: usize = 4 * PAGE_BYTES;
 const PASSWORD: &str = "KVORUM_ETCD_PASSWORD";
 
 #[derive(clap::Args, Debug, Default)]
@@ -144,7 +141,7 @@ impl RunningEtcd {
             login: args.login()?,
             retry_timeout,
             current: None,
-            page_keys: FIRST_PAGE_KEYS,
+            page_keys: ETCD_FIRST_PAGE_KEYS,
         })
     }
 
@@ -170,8 +167,8 @@ impl RunningEtcd {
                 .any(|text| status.message().contains(text))
         };
         self.call(async |etcd| {
-            let mut kv =
-                KvClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let mut kv = KvClient::new(etcd.channel.clone())
+                .max_decoding_message_size(MAX_ETCD_RESPONSE_BYTES);
             match kv.range(etcd.request(request.clone())).await {
                 Err(status) if is_too_large(&status) => Ok(None),
                 response => response.map(|response| Some(response.into_inner())),
@@ -195,7 +192,7 @@ impl RunningEtcd {
             ..Default::default()
         };
         if from.is_empty() {
-            self.page_keys = FIRST_PAGE_KEYS;
+            self.page_keys = ETCD_FIRST_PAGE_KEYS;
         }
         while self.page_keys > 0 {
             let request = pb::RangeRequest {
@@ -204,17 +201,17 @@ impl RunningEtcd {
             };
             let Some(page) = self.range(request).await? else {
                 // The response was too large, so ask for fewer keys.
-                self.page_keys = (self.page_keys / 2).min(FIRST_PAGE_KEYS);
+                self.page_keys = (self.page_keys / 2).min(ETCD_FIRST_PAGE_KEYS);
                 continue;
             };
-            // Aim at `PAGE_BYTES` for the next page, but let the number of keys grow only gradually.
+            // Aim at `ETCD_PAGE_BYTES` for the next page, but let the number of keys grow only gradually.
             let size_bytes: usize = page
                 .kvs
                 .iter()
                 .map(|kv| kv.key.len() + kv.value.len())
                 .sum();
-            let fitting_keys = PAGE_BYTES * page.kvs.len() / size_bytes.max(1);
-            let max_keys = MAX_PAGE_KEYS.min(self.page_keys * 4);
+            let fitting_keys = ETCD_PAGE_BYTES * page.kvs.len() / size_bytes.max(1);
+            let max_keys = MAX_ETCD_PAGE_KEYS.min(self.page_keys * 4);
             self.page_keys = fitting_keys.clamp(1, max_keys);
 
             let next = if page.more {
@@ -229,7 +226,7 @@ impl RunningEtcd {
             });
         }
         Err(Error::invalid(format!(
-            "etcd has a value of more than {MAX_RESPONSE_BYTES} bytes: delete it"
+            "etcd has a value of more than {MAX_ETCD_RESPONSE_BYTES} bytes: delete it"
         )))
     }
 
@@ -247,7 +244,7 @@ impl RunningEtcd {
         let opened = self.call(async |etcd| {
             let requests = stream::iter([request.clone()]).chain(stream::pending());
             let mut watches = WatchClient::new(etcd.channel.clone())
-                .max_decoding_message_size(MAX_RESPONSE_BYTES);
+                .max_decoding_message_size(MAX_ETCD_RESPONSE_BYTES);
             watches.watch(etcd.request(requests)).await
         });
         Ok(opened.await?.into_inner())
@@ -256,7 +253,7 @@ impl RunningEtcd {
     pub async fn leases(&mut self) -> Result<BTreeSet<u64>> {
         let list = self.call(async |etcd| {
             let mut leases = LeaseClient::new(etcd.channel.clone())
-                .max_decoding_message_size(MAX_RESPONSE_BYTES);
+                .max_decoding_message_size(MAX_ETCD_RESPONSE_BYTES);
             leases
                 .lease_leases(etcd.request(pb::LeaseLeasesRequest {}))
                 .await
@@ -294,7 +291,7 @@ impl RunningEtcd {
         let until = Instant::now() + self.retry_timeout;
         loop {
             let attempt = async { call(self.connection().await?).await };
-            match timeout(CALL_TIMEOUT, attempt)
+            match timeout(ETCD_CALL_TIMEOUT, attempt)
                 .await
                 .unwrap_or_else(|_| Err(Status::unavailable("no reply")))
             {
@@ -342,7 +339,7 @@ impl RunningEtcd {
         let endpoint = endpoint.map_err(|error| Status::failed_precondition(error.message))?;
         // etcd closes connections that send pings more often than every five seconds.
         let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(ETCD_CONNECT_TIMEOUT)
             .http2_keep_alive_interval(Duration::from_secs(10));
         let channel =
             self.connector

@@ -12,15 +12,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::source::EtcdSource;
+use crate::tuning::{CONCURRENT_LEASE_REQUESTS, LEASE_RENEWAL_TICK};
 use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_protocol::lease::SHARED_OWNER;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::{BackupRow, LeaseRequest};
 use kvorum_types::{Error, ErrorKind, Result};
-
-const RENEWAL_TICK: Duration = Duration::from_millis(250);
-const CONCURRENT_REQUESTS: usize = 64;
 
 /// The result of an attempt to revoke the copy of a lease.
 enum Revocation {
@@ -137,7 +135,7 @@ impl CopiedLeases {
         }
         let grants = stream::iter(leases).map(|(id, ttl_ms)| self.grant(id, ttl_ms));
         grants
-            .buffer_unordered(CONCURRENT_REQUESTS)
+            .buffer_unordered(CONCURRENT_LEASE_REQUESTS)
             .try_collect()
             .await
     }
@@ -183,7 +181,7 @@ impl CopiedLeases {
 
     pub async fn keep_alive(self: Arc<Self>) {
         loop {
-            sleep(RENEWAL_TICK).await;
+            sleep(LEASE_RENEWAL_TICK).await;
             if let Err(error) = self.renew_due(Instant::now()).await {
                 tracing::warn!(%error, "can't renew the copied leases; retrying");
             }
@@ -211,7 +209,7 @@ impl CopiedLeases {
     async fn renew_each(&self, ids: Vec<u64>) -> Result<()> {
         stream::iter(ids)
             .map(|id| self.renew(id))
-            .buffer_unordered(CONCURRENT_REQUESTS)
+            .buffer_unordered(CONCURRENT_LEASE_REQUESTS)
             .try_collect()
             .await
     }

@@ -26,6 +26,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::tuning::{LEASE_LIST_INTERVAL, MAX_COPY_REPEATS};
 use crate::{input, signals};
 pub use connection::EtcdSourceArgs;
 use connection::{RunningEtcd, to_row};
@@ -39,11 +40,6 @@ use kvorum_etcd::pb::event::EventType;
 use kvorum_types::{Error, ErrorKind, Result};
 use leases::CopiedLeases;
 use source::EtcdSource;
-
-/// How often the list of leases is compared with etcd's.
-const LEASE_LIST_INTERVAL: Duration = Duration::from_secs(10);
-/// How many times a command repeats the copy before it gives up.
-const MAX_REPEATS: u32 = 5;
 
 #[derive(Default)]
 struct EtcdImportStats {
@@ -207,7 +203,7 @@ impl EtcdImport<'_> {
     /// Counts another repetition of the copy if that can overcome the error, and otherwise returns the error. `TooOld`
     /// means that etcd has compacted its history, or that the copy of a lease has expired.
     fn allow_repeat(&mut self, error: Error) -> Result<()> {
-        if error.kind != ErrorKind::TooOld || self.stats.repeats == MAX_REPEATS {
+        if error.kind != ErrorKind::TooOld || self.stats.repeats == MAX_COPY_REPEATS {
             return Err(error);
         }
         tracing::warn!(%error, "comparing all keys again");

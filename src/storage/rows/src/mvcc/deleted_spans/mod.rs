@@ -35,15 +35,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::row_format::tombstone_ts;
 use crate::engine::{Engine, Family, ReadTier, RowIter, View, WriteBatch};
+use crate::tuning::{MAX_RUN_ROWS, MIN_WRITTEN_RUN_ROWS};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 use set::SpanSet;
 
-/// Stepping over fewer tombstones is about as fast as a seek.
-const MIN_RUN_ROWS: usize = 32;
-/// Longer runs are learned in parts, so that a concurrent write cancels only one part.
-const MAX_RUN_ROWS: usize = 1024;
-/// A batch that deletes fewer keys in a row leaves it to scans to find them.
-const MIN_WRITTEN_RUN_ROWS: usize = 256;
 /// A tombstone contains at least the id of its request.
 const MIN_TOMBSTONE_BYTES: usize = 16;
 

@@ -9,14 +9,12 @@
 //! learned      [-------------]          from after a, up to and including e
 //! ```
 
+use super::SkippingView;
 use super::set::{DeletedSpan, above, below, only};
-use super::{MAX_RUN_ROWS, MIN_RUN_ROWS, SkippingView};
 use crate::engine::{BorrowedRow, Family, RowCursor, RowIter};
 use crate::mvcc::row_format::tombstone_ts;
+use crate::tuning::{MAX_RUN_ROWS, MAX_SHORT_RUNS, MIN_RUN_ROWS};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
-
-/// The number of short runs that one scan learns. A long scan would otherwise displace all useful spans.
-const MAX_SHORT_RUNS: usize = 8;
 
 pub(super) struct SkippingScan<'v> {
     rows: RowIter<'v>,

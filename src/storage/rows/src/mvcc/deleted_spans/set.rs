@@ -17,15 +17,8 @@
 
 use bytes::Bytes;
 
+use crate::tuning::{MAX_ADJACENT_SPANS, MAX_CUTS, MAX_SPAN_SET_BYTES};
 use kvorum_types::{Direction, KeyRange, Timestamp, key_after};
-
-/// The memory for the spans of one replica. The least recently used ones are forgotten first.
-pub(super) const MAX_SET_BYTES: usize = 64 * 1024;
-/// The maximum number of adjacent spans. If they were always merged, a scan that is slightly older than the newest
-/// tombstone could skip nothing.
-const MAX_ADJACENT_SPANS: usize = 24;
-/// A span is forgotten after this many writes without a scan, so that filling a deleted range again is cheap.
-const MAX_CUTS: u32 = 256;
 
 #[derive(Clone, Debug)]
 pub(super) struct DeletedSpan {
@@ -222,7 +215,7 @@ impl SpanSet {
 
     /// Forgets the least recently used spans until the set is small enough.
     fn evict(&mut self) {
-        while self.size_bytes() > MAX_SET_BYTES {
+        while self.size_bytes() > MAX_SPAN_SET_BYTES {
             let positions = 0..self.spans.len();
             let Some(oldest) = positions.min_by_key(|position| self.spans[*position].last_use)
             else {

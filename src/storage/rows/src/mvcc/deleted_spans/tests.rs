@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::set::MAX_SET_BYTES;
-use super::{DeletedSpans, MIN_RUN_ROWS, newest_tombstone, tombstone_ts};
+use super::{DeletedSpans, newest_tombstone, tombstone_ts};
 use crate::engine::{
     Durability, Engine, Family, KeyValue, MemoryEngine, RowIter, View, WriteBatch,
 };
 use crate::mvcc::{self, Version};
+use crate::tuning::{MAX_SPAN_SET_BYTES, MIN_RUN_ROWS};
 use kvorum_types::Direction::{self, Forward, Reverse};
 use kvorum_types::{KeyRange, RequestId, Timestamp};
 
@@ -188,7 +188,10 @@ fn memory_is_bounded() {
     store.write(batch(0..20_000, true, 1));
     store.check();
     store.write(batch((0..20_000).step_by(7), false, 2));
-    assert!((MAX_SET_BYTES / 2..=MAX_SET_BYTES).contains(&store.spans.set.lock().size_bytes()));
+    assert!(
+        (MAX_SPAN_SET_BYTES / 2..=MAX_SPAN_SET_BYTES)
+            .contains(&store.spans.set.lock().size_bytes())
+    );
     store.check();
 }
 

@@ -14,6 +14,7 @@ use prost::{Message, Name};
 
 use crate::calls::{NexusCall, WorkflowCall};
 use crate::engine::state::WorkflowEngine;
+use crate::tuning::BATCH_CALLBACKS;
 use kvorum_temporal_workflow::api::common::{Link, Payload};
 use kvorum_temporal_workflow::api::enums::TaskQueueType;
 use kvorum_temporal_workflow::api::failure::Failure;
@@ -28,9 +29,6 @@ use kvorum_temporal_workflow::nexus::endpoint::{name_of, target_of};
 use kvorum_temporal_workflow::nexus::failures::handler_failure;
 use kvorum_temporal_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
 use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
-
-/// The maximum number of callbacks of one message that are sent before the progress is stored.
-const BATCH_CALLBACKS: usize = 64;
 
 impl WorkflowEngine {
     /// Delivers a message, and stores its result. After an error, the message is still in the outbox.

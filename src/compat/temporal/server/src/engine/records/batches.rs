@@ -5,6 +5,7 @@ use futures::{StreamExt, stream};
 
 use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall, WorkflowCall};
 use crate::engine::state::{WorkflowEngine, encode};
+use crate::tuning::{BATCH_BUSY_PAUSE_MS, CONCURRENT_BATCH_BYTES, CONCURRENT_BATCH_WORKFLOWS};
 use kvorum_temporal_scheduler::batch::{
     BatchOperationEffect, BatchOperationRecord, batch_not_found, find_reset_event,
 };
@@ -14,11 +15,6 @@ use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal_workflow::keys::WORKFLOW_BATCH;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
-
-const CONCURRENT_WORKFLOWS: usize = 16;
-/// The request for each workflow copies the operation's payloads. Fewer run at a time if they would exceed this size.
-const CONCURRENT_BYTES: usize = 4 * 1024 * 1024;
-const BUSY_PAUSE_MS: u64 = 200;
 
 impl WorkflowEngine {
     /// Takes no lock, so that a request to stop doesn't wait for the current page.
@@ -59,7 +55,7 @@ impl WorkflowEngine {
         let Ok(_permit) = self.limits.batch_pages.try_acquire() else {
             self.driver.wake_record(
                 &name.key(WORKFLOW_BATCH),
-                self.clock.now_ms() + BUSY_PAUSE_MS,
+                self.clock.now_ms() + BATCH_BUSY_PAUSE_MS,
             );
             return Ok(());
         };
@@ -126,7 +122,8 @@ impl WorkflowEngine {
 
         // The size of the record is an estimate for the size of each request.
         let request_bytes = encode(&*batch).len().max(1);
-        let concurrent = (CONCURRENT_BYTES / request_bytes).clamp(1, CONCURRENT_WORKFLOWS);
+        let concurrent =
+            (CONCURRENT_BATCH_BYTES / request_bytes).clamp(1, CONCURRENT_BATCH_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
         let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
 

@@ -10,6 +10,7 @@ use crate::calls::{
     BatchOperationCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
 };
 use crate::engine::state::WorkflowEngine;
+use crate::tuning::{CONCURRENT_DELETIONS, NAMESPACE_DELETION_DELAY_MS};
 use kvorum_memory::CallMemory;
 use kvorum_temporal_visibility::ListPage;
 use kvorum_temporal_workflow::api::batch::BatchOperationInfo;
@@ -22,10 +23,6 @@ use kvorum_temporal_workflow::namespace::{
 use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 use kvorum_types::codec::keyspace::partition_prefix;
 use kvorum_types::{KeyRange, codec};
-
-/// Other nodes accept requests for a deleted namespace until their caches expire.
-const DELETION_DELAY_MS: u64 = 3_000;
-const CONCURRENT_DELETIONS: usize = 16;
 
 /// The default namespace exists even if it has never been stored.
 fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
@@ -151,7 +148,7 @@ impl WorkflowEngine {
             return self.tick_deployments(&namespace).await;
         };
 
-        let due_ms = deleted_ms + DELETION_DELAY_MS;
+        let due_ms = deleted_ms + NAMESPACE_DELETION_DELAY_MS;
         if due_ms <= self.clock.now_ms() {
             let found_entries = self.delete_contents(&namespace).await?;
             if found_entries == 0 {

@@ -10,8 +10,6 @@
 //! A schedule *tracks* the run that it has started, until that run closes. Its *overlap policy* says what happens if another
 //! start is due before then: for example, the start is skipped, or the tracked run is cancelled.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
@@ -19,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use crate::calls::{ScheduleCall, WorkflowCall};
 use crate::engine::serve::until_abandoned;
 use crate::engine::state::{WorkflowEngine, encode};
+use crate::tuning::{SCHEDULE_TIME_SLICE, WORKFLOW_CALL_TIMEOUT};
 use kvorum_process_driver::{LoadedRecord, WaitDeadline};
 use kvorum_temporal_scheduler::schedule::{
     ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found,
@@ -27,11 +26,6 @@ use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
 use kvorum_temporal_workflow::api::service as rpc;
 use kvorum_temporal_workflow::keys::WORKFLOW_SCHEDULE;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
-
-/// After this time, a schedule with more work releases its lock, so that waiting requests are served.
-const TIME_SLICE: Duration = Duration::from_millis(500);
-/// The time limit of a call to a workflow. It is short, because the schedule is locked meanwhile.
-const WORKFLOW_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type LoadedSchedule = LoadedRecord<ScheduleRecord>;
 
@@ -137,7 +131,7 @@ impl WorkflowEngine {
         self.drive_schedule(name, &mut loaded).await
     }
 
-    /// Does the work that is due, for about [`TIME_SLICE`] at most, and sets a timer for the next work.
+    /// Does the work that is due, for about [`SCHEDULE_TIME_SLICE`] at most, and sets a timer for the next work.
     async fn drive_schedule(
         &self,
         name: &ObjectName,
@@ -155,7 +149,7 @@ impl WorkflowEngine {
         // `observe` tracks its successor. So repeat until the tracked run is open, or the workflow has ended.
         while let Some(progress) = self.end_of_tracked_run(schedule).await? {
             schedule.observe(progress);
-            if schedule.tracked_run().is_some() && began.elapsed() > TIME_SLICE {
+            if schedule.tracked_run().is_some() && began.elapsed() > SCHEDULE_TIME_SLICE {
                 // No timer is needed, because each write of a record makes the driver call `tick_schedule` again.
                 return Ok(self.driver.save_record(loaded).await?);
             }
@@ -180,7 +174,7 @@ impl WorkflowEngine {
         {
             self.perform_for_schedule(schedule, effect).await?;
             self.driver.save_record(loaded).await?;
-            if began.elapsed() > TIME_SLICE {
+            if began.elapsed() > SCHEDULE_TIME_SLICE {
                 break;
             }
         }

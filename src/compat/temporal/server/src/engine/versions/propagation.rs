@@ -8,6 +8,7 @@
 
 use crate::calls::NamespaceChange;
 use crate::engine::state::WorkflowEngine;
+use crate::tuning::PROPAGATION_PAUSE_MS;
 use kvorum_temporal_workflow::api::service as rpc;
 use kvorum_temporal_workflow::api::workflow::VersioningOverride;
 use kvorum_temporal_workflow::deployment::{
@@ -17,9 +18,6 @@ use kvorum_temporal_workflow::keys::namespace_key;
 use kvorum_temporal_workflow::machine::{pinned_runs_query, run_id_in};
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind, ObjectName};
-
-/// The time after which the shards are asked again whether their tasks have moved.
-const PROPAGATION_PAUSE_MS: u64 = 100;
 
 fn record_runs(version: &WorkerVersion, has_runs: bool, at_ms: u64) -> NamespaceChange {
     let change = DeploymentChange::RecordRuns { has_runs, at_ms };

@@ -5,23 +5,18 @@
 //! runs a transition for each workflow with a task there, and each transition routes its tasks again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 
 use crate::calls::QueueKind;
 use crate::engine::state::{ShardRouting, WorkflowEngine, workflow_key};
 use crate::engine::workers::queue_key;
+use crate::tuning::{CONCURRENT_QUEUES, FIRST_ROUTING_READ_TIMEOUT};
 use kvorum_pacing::Backoff;
 use kvorum_process_driver::Freshness;
 use kvorum_temporal_workflow::machine::Workflow;
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_temporal_workflow::{ApiError, ApiResult};
-
-/// After this time, a namespace without deployments continues with its cached settings.
-const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// Even an empty queue needs one read per partition.
-const CONCURRENT_QUEUES: usize = 4;
 
 impl WorkflowEngine {
     /// Returns the cached settings of a namespace. Their routing is never older than in an earlier result.
@@ -54,7 +49,7 @@ impl WorkflowEngine {
         if has_deployments {
             return read.await;
         }
-        match tokio::time::timeout(FIRST_READ_TIMEOUT, read).await {
+        match tokio::time::timeout(FIRST_ROUTING_READ_TIMEOUT, read).await {
             Ok(Ok(current)) => Ok(current),
             _ => Ok(self.adopt_routing(cached)),
         }

@@ -1,12 +1,11 @@
 //! The calls about operations that a client starts without a workflow.
 
-use std::time::Duration;
-
 use serde::de::DeserializeOwned;
 
 use crate::calls::{NexusCall, OperationWait, WorkflowCall};
 use crate::service::call::{Encoded, TemporalCall, ensure_id};
 use crate::service::listing;
+use crate::tuning::NEXUS_LONG_POLL;
 use kvorum_temporal_workflow::api::enums::NexusOperationWaitStage as Stage;
 use kvorum_temporal_workflow::api::service::{
     self as rpc, describe_nexus_operation_execution_response::Outcome,
@@ -20,7 +19,6 @@ use kvorum_temporal_workflow::{
 };
 
 const KIND: ExecutionKind = ExecutionKind::NexusOperation;
-const LONG_POLL: Duration = Duration::from_secs(20);
 
 type DescribedOperation = Option<Proto<rpc::DescribeNexusOperationExecutionResponse>>;
 
@@ -132,7 +130,7 @@ pub async fn describe(
             .long_poll_token
             .try_into()
             .map_err(|_| ApiError::invalid("invalid long poll token"))?;
-        (i64::from_be_bytes(token), call.wait_ms(LONG_POLL))
+        (i64::from_be_bytes(token), call.wait_ms(NEXUS_LONG_POLL))
     };
     let describe =
         WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
@@ -172,7 +170,8 @@ pub async fn poll(
     } else {
         OperationWait::Close
     };
-    let describe = WorkflowCall::DescribeOperation(request.run_id, wait, call.wait_ms(LONG_POLL));
+    let describe =
+        WorkflowCall::DescribeOperation(request.run_id, wait, call.wait_ms(NEXUS_LONG_POLL));
     let Some(Proto(description)) = send::<DescribedOperation>(call, &name, describe).await? else {
         return Ok(Default::default());
     };

@@ -45,18 +45,8 @@ use super::rows::{
 };
 use crate::filter::AttributePredicate;
 use crate::query::RunCounts;
+use crate::tuning;
 use kvorum_types::{KeyRange, Result};
-
-const MAX_READ_ROWS: usize = 256;
-/// A posting can have thousands of runs.
-const MAX_READ_POSTINGS: usize = 32;
-/// The size of the first read of a count, which needs all rows. A list begins with one row.
-const COUNT_ROWS: usize = 32;
-/// The number of marks that one read returns at most.
-const FIRST_MARKS: usize = 16;
-/// After this number of reads for single sort keys of a partition, each read also takes some of the following rows.
-const MANY_VISITS: usize = 32;
-const READ_AHEAD_ROWS: usize = 16;
 
 enum ScanStep<'q> {
     /// Reads further marks from this range.
@@ -175,7 +165,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         let part = self.part(key.partition);
         match step {
             ScanStep::Marks(keys) => {
-                let (marks, rest) = self.snapshot.page(keys, FIRST_MARKS).await?;
+                let (marks, rest) = self.snapshot.page(keys, tuning::MAX_READ_MARKS).await?;
                 self.add_marks(part, &marks, rest);
             }
             ScanStep::Postings(cursor) => {
@@ -207,7 +197,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if let Some(rest) = rest {
             let next = sort_key_in(&rest.start, cursor.prefix_bytes).max(sort_key);
             cursor.keys = rest;
-            cursor.max_rows = (2 * cursor.max_rows).min(MAX_READ_POSTINGS);
+            cursor.max_rows = (2 * cursor.max_rows).min(tuning::MAX_READ_POSTINGS);
             self.add(partition, next, ScanStep::Postings(cursor));
         }
         Ok(())
@@ -239,13 +229,13 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             cursor.visits += 1;
         }
         let span = sort_key..sort_key + 1;
-        let limit = if cursor.visits > MANY_VISITS {
+        let limit = if cursor.visits > tuning::MANY_VISITS {
             ALL_SORT_KEYS.end
         } else {
             span.end
         };
         candidates.rows = self
-            .read_listing(part, span, limit, READ_AHEAD_ROWS)
+            .read_listing(part, span, limit, tuning::READ_AHEAD_ROWS)
             .await?;
         Ok(candidates)
     }
@@ -278,7 +268,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if next < span.end {
             let step = ScanStep::Listing {
                 end: span.end,
-                max_rows: (2 * max_rows).min(MAX_READ_ROWS),
+                max_rows: (2 * max_rows).min(tuning::MAX_READ_ROWS),
             };
             self.add(part.partition, next, step);
         }
@@ -299,7 +289,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 
     fn first_read_rows(&self) -> usize {
-        if self.is_count { COUNT_ROWS } else { 1 }
+        if self.is_count { tuning::COUNT_ROWS } else { 1 }
     }
 
     fn add(&mut self, partition: u8, sort_key: SortKey, step: ScanStep<'q>) {

@@ -14,10 +14,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::{
-    FIRST_MARKS, ListScanner, MAX_READ_ROWS, PartitionCursor, PostingCursor, ScanStep,
-    decode_postings,
-};
+use super::{ListScanner, PartitionCursor, PostingCursor, ScanStep, decode_postings};
 use crate::filter::AttributePredicate;
 use crate::index::plan::TermLookup;
 use crate::index::rows::{
@@ -27,17 +24,8 @@ use crate::index::rows::{
 };
 use crate::index::terms::{ALL_RUNS, UNINDEXED_RUNS, group_term, max_age_ms, status_group};
 use crate::query::RunCounts;
+use crate::tuning;
 use kvorum_types::{KeyRange, Result};
-
-/// A count from the totals can't be interrupted. It reads one page of each marked bucket, and at most this number of further
-/// pages.
-const MAX_FURTHER_PAGES: usize = 8;
-/// The postings of a range of values are not sorted by time, so all must be read at once. With more postings or runs in a
-/// partition, the range is not used.
-const MAX_RANGE_POSTINGS: usize = 64;
-const MAX_RANGE_RUNS: usize = 256;
-/// A status is preferred to the terms of attributes if fewer than one in this number of runs have it.
-const VERY_RARE: i64 = 256;
 
 /// How the runs are read that neither the rare statuses nor the lookups find.
 enum RemainingRuns {
@@ -63,7 +51,7 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         // they exist, followed by the first marks. `further_marks` is the key range of the marks that didn't fit.
         let (mut marks, further_marks) = self
             .snapshot
-            .page(KeyRange::prefix(part.head()), FIRST_MARKS)
+            .page(KeyRange::prefix(part.head()), tuning::MAX_READ_MARKS)
             .await?;
         let has_totals = marks.first().is_some_and(|(key, _)| *key == part.head());
         let totals = if has_totals {
@@ -133,14 +121,14 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
 
             let mut rest = Some(keys_in(&part.listing(), bucket..bucket + BUCKET_MS));
             while let Some(range) = rest {
-                let (rows, next) = self.snapshot.page(range, MAX_READ_ROWS).await?;
+                let (rows, next) = self.snapshot.page(range, tuning::MAX_READ_ROWS).await?;
                 for (_, row) in rows.iter().filter(|(key, _)| part.owns(key)) {
                     add(decode_listing(row)?.status, 1);
                 }
                 if next.is_some() {
                     further_pages += 1;
                 }
-                if further_pages > MAX_FURTHER_PAGES {
+                if further_pages > tuning::MAX_FURTHER_PAGES {
                     return Ok(None);
                 }
                 rest = next;
@@ -201,7 +189,11 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     fn rarity_before_lookups(&self) -> i64 {
         // A count prefers the lookups, because it then needs no listing rows. With the largest rarity, they are skipped
         // only for a half in which no run can match.
-        if self.is_count { i64::MAX } else { VERY_RARE }
+        if self.is_count {
+            i64::MAX
+        } else {
+            tuning::VERY_RARE
+        }
     }
 
     /// Adds the steps for the groups of statuses. A status occurs in only one half, so its postings need no bounds.
@@ -258,10 +250,10 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
             if keys.is_empty() {
                 continue;
             }
-            let (rows, rest) = self.snapshot.page(keys, MAX_RANGE_POSTINGS).await?;
+            let (rows, rest) = self.snapshot.page(keys, tuning::MAX_RANGE_POSTINGS).await?;
             postings.extend(decode_postings(&rows)?);
             let runs: usize = postings.iter().map(|(_, posting)| posting.0.len()).sum();
-            if rest.is_some() || runs > MAX_RANGE_RUNS {
+            if rest.is_some() || runs > tuning::MAX_RANGE_RUNS {
                 return Ok(false);
             }
         }

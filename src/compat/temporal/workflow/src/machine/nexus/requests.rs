@@ -46,16 +46,12 @@ use crate::nexus::answer::{NexusAnswer, NexusOutcome};
 use crate::nexus::callback::{CALLBACK_URL, CallbackAddress};
 use crate::nexus::failures::{failure, handler_failure, is_retryable};
 use crate::nexus::links::caller_url;
-use crate::nexus::operation::{
-    CallbackReceiver, NexusPhase, NexusTarget, PendingOperation, REQUEST_TIMEOUT_MS,
-};
+use crate::nexus::operation::{CallbackReceiver, NexusPhase, NexusTarget, PendingOperation};
 use crate::observation::MetricEvent;
 use crate::proto::Proto;
 use crate::time::{earlier, optional_ms, timestamp};
 use crate::token::{TokenTask, WorkerToken};
-
-/// A handler must give up this long before its request times out, so that its answer still arrives.
-const ANSWER_MARGIN_MS: u64 = 1_000;
+use crate::tuning::{ANSWER_MARGIN_MS, NEXUS_REQUEST_TIMEOUT_MS};
 
 impl WorkflowTransition<'_> {
     /// Removes an operation's message from the outbox. Returns whether its result must be applied. That is false if the
@@ -144,7 +140,7 @@ impl WorkflowTransition<'_> {
         let mut header = scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
 
-        let mut request_ms = REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS;
+        let mut request_ms = NEXUS_REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS;
         if let Some((due_ms, _)) = operation.timeout() {
             request_ms = request_ms.min(left_ms(due_ms));
         }

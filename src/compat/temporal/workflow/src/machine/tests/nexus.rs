@@ -9,8 +9,9 @@ use crate::api::service::{StartWorkflowExecutionRequest, UpdateWorkflowExecution
 use crate::api::{update, workflow::OnConflictOptions};
 use crate::machine::WorkflowTaskId;
 use crate::nexus::answer::NexusAnswer;
-use crate::nexus::operation::{ENDPOINT_ID_HEADER, NexusMessage, NexusTarget, REQUEST_TIMEOUT_MS};
+use crate::nexus::operation::{ENDPOINT_ID_HEADER, NexusMessage, NexusTarget};
 use crate::token::WorkerToken;
+use crate::tuning::NEXUS_REQUEST_TIMEOUT_MS;
 use crate::{ApiCode, ApiResult};
 
 /// Returns a workflow whose event 5 has scheduled an operation.
@@ -139,7 +140,7 @@ fn only_the_namespace_of_the_handler_can_answer_and_call_back() {
 fn lost_and_waiting_requests_follow_a_changed_endpoint() {
     let mut caller = caller();
     let (lost, _) = dispatch(&mut caller);
-    caller.pass(REQUEST_TIMEOUT_MS);
+    caller.pass(NEXUS_REQUEST_TIMEOUT_MS);
     caller.pass(1_000);
     resolve(&mut caller, "unserved");
     assert_eq!(
@@ -149,7 +150,7 @@ fn lost_and_waiting_requests_follow_a_changed_endpoint() {
             .map(|it| it.namespace),
         Some("unserved")
     );
-    caller.pass(REQUEST_TIMEOUT_MS);
+    caller.pass(NEXUS_REQUEST_TIMEOUT_MS);
     let (current, _) = dispatch(&mut caller);
     assert!(accept(&mut caller, &lost, "shop").is_err());
     accept(&mut caller, &current, "shop").expect("the current attempt");
