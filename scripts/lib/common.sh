@@ -58,11 +58,12 @@ check_release() {
   echo "$1 has no failpoints and no injected bugs"
 }
 
-# measured_commit: prints the current commit. Fails if the code has uncommitted changes, because results would then be
-# attributed to the wrong code.
+# measured_commit: prints the last commit that has changed the code, so that figures from later commits with the same code
+# count as one series. Fails if the code has uncommitted changes.
 measured_commit() {
-  git -C "$root" diff --quiet HEAD -- . ':!docs' ':!*.md' || fail "commit your changes first: the results name their commit"
-  git -C "$root" rev-parse --short=8 HEAD
+  local code=(Cargo.toml Cargo.lock src proto jepsen benches ':!*.md')
+  git -C "$root" diff --quiet HEAD -- "${code[@]}" || fail "commit your changes first: the results name their commit"
+  git -C "$root" log -1 --abbrev=8 --format=%h -- "${code[@]}"
 }
 
 # need COMMAND HINT: exits with the hint if the command is not installed.

@@ -1,6 +1,6 @@
 //! An exhaustive check of the commit protocol. [stateright] runs the real coordinator, participant, recovery and lock
-//! resolver in every order, within the bounds that docs/reference/exhaustive-check.md describes. A second model, in
-//! `leader`, does the same for the commands within one shard.
+//! resolver in every order, within the bounds that docs/reference/evidence.md describes. A second model, in `leader`,
+//! does the same for the commands within one shard.
 //!
 //! [stateright]: https://www.stateright.rs
 

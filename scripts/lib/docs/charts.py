@@ -8,13 +8,11 @@ Writes curve.svg and operations.svg for the results in DIR. `scripts/bench` call
 import html
 import json
 import pathlib
-import re
 import sys
 
 COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00", "empty calls": "#8c959f"}
 LINE_COLOURS = ["#0969da", "#bc4c00", "#1a7f37", "#8250df"]
 PANEL_WIDTH, PANEL_HEIGHT = 420, 270
-SHARDED_OPERATIONS = {"put": "puts", "txn": "transactions"}
 # The name and the colour of each system in the section `overview`.
 OVERVIEW_SYSTEMS = {
     "kvorum": ("kvorum, 1 shard", COLOURS["kvorum"]),
@@ -108,15 +106,6 @@ def by_operation(rows):
     return groups
 
 
-def by_shards(scale, operation, is_independent):
-    """Returns the number of shards and the rows of kvorum and etcd, for each shape with three nodes in the section `scale`."""
-    pattern = re.compile(rf"3x(\d+){', independent' * is_independent}: {operation}\b")
-    rows = [(int(match[1]), row) for row in scale.get("results", []) if (match := pattern.match(row["operation"]))]
-    etcd = {row["clients"]: row for _, row in rows if row["system"] == "etcd"}
-    pairs = [(shards, row, etcd[row["clients"]]) for shards, row in rows if row["system"] == "kvorum" and row["clients"] in etcd]
-    return sorted(pairs, key=lambda pair: pair[0])
-
-
 def thousands(value):
     return f"{value / 1000:.{1 if value < 100_000 else 0}f}"
 
@@ -148,7 +137,7 @@ def load_panel(left, top, title, rows, field):
         y += 4
 
 
-def overview(title, rates):
+def overview(title: str, rates: list[tuple[str, list[dict[str, object]]]]) -> str:
     """Draws the section `overview`, with a panel for each title and its rows in `rates`."""
     panels = [(caption, rows, "ops_per_s") for caption, rows in rates]
     _, lines = frame(title, panels, load_panel, panel_height=400)

@@ -1,180 +1,169 @@
-"""Generates the tables and the README's counts from the results that `scripts/release evidence` has stored."""
+"""Generates the page on evidence, and the README's counts, from the runs that `scripts/release evidence` has recorded."""
 
 import collections
-import json
 import re
+from collections.abc import Callable, Iterable, Mapping
 
-from pages import fill, origin, paragraph, read, series, table
+import record
+from pages import fill, paragraph, read, series, table
+from record import Json
 
-RESULTS = "docs/results/jepsen/results.json"
-FAULTS, SIMULATION = "docs/reference/fault-injection.md", "docs/reference/simulation.md"
+PAGE = "docs/reference/evidence.md"
+# The workloads whose operations are transactions over several keys.
+TRANSACTION_WORKLOADS = ["append", "bank", "locking", "write-skew"]
+KEY_SPREADS = {"hot": "hot", "wide": "spread", "usual": "usual"}
 
 
-def stored():
-    return json.loads(read(RESULTS))
-
-
-def bug_effects():
+def bug_effects() -> dict[str, str]:
     """Returns the effect of each bug that can be injected, by its name."""
     return dict(re.findall(r'bug: "(\w+)",\s*about: "([^"]+)"', read("jepsen/src/run/bugs.rs")))
 
 
-def bugs_for_real_clusters():
+def bugs_for_real_clusters() -> set[str]:
     """Returns the names of the bugs that don't need a fault of the simulation."""
     simulated = re.findall(r'bug: "(\w+)",\s*about: "[^"]+",\s*needs_simulation: true', read("jepsen/src/run/bugs.rs"))
     return set(bug_effects()) - set(simulated)
 
 
-def verdicts(counts):
+def names(items: Iterable[str]) -> str:
+    return ", ".join(f"`{item}`" for item in items) or "none"
+
+
+def verdicts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{counts.get(verdict, 0):,} {verdict}" for verdict in ["valid", "unknown", "invalid"])
 
 
-def causes(page, seeds):
-    """Returns a sentence on why the runs with these seeds were invalid, from the page's table of causes."""
-    if not seeds:
-        return ""
-    # A row of this table begins with the seed, and ends with the part in which the defect was fixed.
-    fixed_in = dict(re.findall(r"^\| (\d+) \| invalid\b.*\| ([^|]*[^| ]) \|$", read(page), re.MULTILINE))
-    parts = [fixed_in[str(seed)] for seed in seeds if str(seed) in fixed_in]
-    text = ""
-    if parts:
-        runs = "The invalid runs" if len(parts) == len(seeds) else f"{len(parts)} of the invalid runs"
-        text += f"{runs} exposed [defects]({page}) in {series(dict.fromkeys(parts))}, now fixed. "
-    if len(parts) < len(seeds):
-        text += f"**Invalid runs without a fix: {len(seeds) - len(parts)}.** "
-    return text
+def run_verdicts(runs: list[Json]) -> str:
+    return verdicts(collections.Counter(run["result"] for run in runs))
 
 
-def workload_table(part):
-    rows = []
-    for workload in sorted({run["workload"] for run in part["runs"]}):
-        runs = [run for run in part["runs"] if run["workload"] == workload]
-        totals = [f"{sum(run[field] for run in runs):,}" for field in ["seconds", "operations", "faults"]]
-        seeds = ", ".join(str(run["seed"]) for run in runs)
-        rows.append([f"`{workload}`", seeds, *totals, ", ".join(sorted({run["result"] for run in runs}))])
-    nodes = " or ".join(sorted({str(run["nodes"]) for run in part["runs"]}))
-    kinds = sorted({kind for run in part["runs"] for kind in run["fault_kinds"]})
-    about = f"{origin(part)} Each cluster had {nodes} nodes. These faults occurred: {', '.join(f'`{kind}`' for kind in kinds)}."
-    if part.get("unfinished_runs"):
-        about += f" Further runs that were interrupted or failed before a verdict: {part['unfinished_runs']}."
-    return f"{paragraph(about)}\n\n{table(['Workload', 'Seeds', 'Seconds', 'Successful operations', 'Faults', 'Result'], rows)}"
+def valid_operations(runs: Iterable[Json]) -> int:
+    return sum(sum(run["operations"].values()) for run in runs if run["result"] == "valid")
 
 
-def valid_operations(runs):
-    return sum(run["operations"] for run in runs if run["result"] == "valid")
+def transactions(runs: list[Json]) -> int:
+    return valid_operations(run for run in runs if run["workload"] in TRANSACTION_WORKLOADS)
 
 
-def swarm_table(part):
-    def row(title, runs):
-        totals = [sum(run["seconds"] for run in runs), valid_operations(runs), sum(run["faults"] for run in runs)]
-        return [title, *(f"{total:,}" for total in totals), verdicts(collections.Counter(run["result"] for run in runs))]
+def keys(run: Json) -> str:
+    # All clients of `bank` share eight accounts.
+    return "hot" if run["workload"] == "bank" else KEY_SPREADS[run["key_spread"]]
 
+
+def fault_kinds(runs: list[Json]) -> list[str]:
+    return sorted({kind for run in runs for kind in run["fault_kinds"]})
+
+
+def operations_by_kind(runs: list[Json]) -> str:
+    counts: collections.Counter[str] = collections.Counter()
+    for run in runs:
+        if run["result"] == "valid":
+            counts.update(run["operations"])
+    return ", ".join(f"{count:,} {kind}" for kind, count in counts.most_common() if count)
+
+
+def runs_table(part: Json) -> str:
+    """Returns the totals of each workload and kind of keys, and lists each run that was not valid."""
     runs = part["runs"]
-    workloads = sorted({run["workload"] for run in runs})
-    rows = [row(f"`{workload}`", [run for run in runs if run["workload"] == workload]) for workload in workloads]
-    rows.append(row("All", runs))
+    groups: dict[tuple[str, str], list[Json]] = {}
+    for run in runs:
+        groups.setdefault((run["workload"], keys(run)), []).append(run)
+    rows = [
+        [f"`{workload}`", spread, len(group), sum(run["faults"] for run in group), operations_by_kind(group)]
+        for (workload, spread), group in sorted(groups.items())
+    ]
 
-    kinds = {kind for run in runs for kind in run["fault_kinds"]}
-    about = f"{origin(part)} The runs had {len(kinds)} kinds of faults."
-    for result in ["invalid", "unknown"]:
-        if seeds := [f"{run['seed']} (`{run['workload']}`)" for run in runs if run["result"] == result]:
-            about += f" Seeds with an {result} result: {', '.join(seeds)}."
+    def values(field: str) -> str:
+        low, high = min(run[field] for run in runs), max(run[field] for run in runs)
+        return f"{low}" if low == high else f"{low} to {high}"
+
+    about = (
+        f"**{run_verdicts(runs)}.** The runs took {values('seconds')} seconds each, on {values('nodes')} nodes that began with "
+        f"{values('shards')} shards. The valid ones have {valid_operations(runs):,} successful operations. "
+        f"These faults occurred: {names(fault_kinds(runs))}."
+    )
     if part["unfinished_runs"]:
         about += f" Further runs that were interrupted or failed before a verdict: {part['unfinished_runs']}."
-    return f"{paragraph(about)}\n\n{table(['Workload', 'Seconds', 'Successful operations of valid runs', 'Faults', 'Results'], rows)}"
+    blocks = [paragraph(about), table(["Workload", "Keys", "Runs", "Faults", "Successful operations, by kind"], rows)]
+    if others := [run for run in runs if run["result"] != "valid"]:
+        listed = [[f"`{run['workload']}`", run["seed"], run["result"], run["reason"]] for run in others]
+        blocks.append(table(["Run that was not valid", "Seed", "Result", "Reason"], listed))
+    return "\n\n".join(blocks)
 
 
-def bug_table(part):
+def bug_table(part: Json) -> str:
     effects = bug_effects()
-    rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"], ", ".join(bug["anomalies"])] for bug in part["runs"]]
-    return f"{paragraph(origin(part))}\n\n{table(['Bug', 'Effect', 'Workload', 'Found in attempt', 'Anomalies'], rows)}"
+    rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"]] for bug in part["runs"]]
+    return table(["Bug", "Effect", "Workload", "Found in attempt"], rows)
 
 
-def detail_rows(part):
-    def names(items):
-        return ", ".join(f"`{item}`" for item in items) or "none"
-
+def simulation_table(part: Json) -> str:
     coverage = part["coverage"]
     commit_steps, markers = coverage["commit_steps"], coverage["markers"]
-    return [
+    rows = [
+        ["Results", verdicts(part["verdicts"])],
+        ["Invalid seeds", ", ".join(map(str, part["invalid_seeds"])) or "none"],
+        ["Seeds with a heavy load", f"{part['heavy_seeds']:,}"],
+        ["Simulated time", f"{part['simulated_s'] / 3600:.1f} hours"],
+        ["Successful operations", f"{part['operations']:,}"],
+        ["Operations by workload", ", ".join(f"`{name}` {count:,}" for name, count in part["workload_operations"].items())],
+        ["Faults", f"{part['faults']:,}, of {part['fault_kinds']} kinds"],
+        ["Steps at which a node crashed", f"{part['crashed_steps']} of {part['steps']}"],
         ["Steps of the commit protocol among them", f"{commit_steps - len(coverage['commit_steps_without_crash'])} of {commit_steps}"],
         ["Steps without a crash", names(coverage["steps_without_crash"])],
         ["Markers that were reached", f"{markers - len(coverage['unreached_markers'])} of {markers}"],
         ["Markers that were never reached", names(coverage["unreached_markers"])],
-        ["Seeds with a heavy load", f"{part['heavy_seeds']:,}"],
-        ["Operations by workload", ", ".join(f"`{name}` {count:,}" for name, count in part["workload_operations"].items())],
     ]
+    return table([f"Seeds {part['first_seed']} to {part['last_seed']}", ""], rows)
 
 
-def simulation_table(part):
-    rows = [
-        ["Results", verdicts(part["verdicts"])],
-        ["Invalid seeds", ", ".join(map(str, part["invalid_seeds"])) or "none"],
-        ["Simulated time", f"{part['simulated_s'] / 3600:.1f} hours"],
-        ["Successful operations", f"{part['operations']:,}"],
-        ["Faults", f"{part['faults']:,}, of {part['fault_kinds']} kinds"],
-        ["Steps at which a node crashed", f"{part['crashed_steps']} of {part['steps']}"],
-    ]
-    if "coverage" in part:
-        rows += detail_rows(part)
-    header = [f"Seeds {part['first_seed']} to {part['last_seed']}", ""]
-    return f"{paragraph(origin(part))}\n\n{table(header, rows)}"
-
-
-def simulated_bug_table(part):
-    def cells(found):
-        return [f"{found['cpu_s']:.1f} s", found["seed"], ", ".join(found["anomalies"])] if found else ["**not found**", "", ""]
-
-    rows = [[f"`{run['bug']}`", *cells(run["found"])] for run in part["runs"]]
-    about = f"{origin(part)} Each row is the median of five searches."
-    return f"{paragraph(about)}\n\n{table(['Bug', 'CPU time', 'Seed', 'Anomalies'], rows)}"
-
-
-# The page and the table of each part.
-PARTS = {
-    "workloads": (FAULTS, workload_table),
-    "swarm": (FAULTS, swarm_table),
-    "bugs": (FAULTS, bug_table),
-    "simulation": (SIMULATION, simulation_table),
-    "simulated-bugs": (SIMULATION, simulated_bug_table),
-}
-
-
-def readme(results):
-    runs, bugs = results["workloads"]["runs"], results["bugs"]
-    kinds = {kind for run in runs for kind in run["fault_kinds"]}
-    text = (
-        f"The [recorded runs]({FAULTS}), at commit {results['workloads']['commit']}, cover {len({run['workload'] for run in runs})} "
-        f"workloads and {len(kinds)} kinds of faults in {sum(run['seconds'] for run in runs) / 60:.0f} minutes: "
-        f"{verdicts(collections.Counter(run['result'] for run in runs))}. "
-    )
-    text += causes(FAULTS, [run["seed"] for run in runs if run["result"] == "invalid"])
-    if part := results.get("simulation"):
-        text += (
-            f"The [simulated runs]({SIMULATION}), at commit {part['commit']}, cover {part['operations']:,} operations: "
-            f"{verdicts(part['verdicts'])}. "
-        )
-        text += causes(SIMULATION, part["invalid_seeds"])
-    known, found = len(bug_effects()), len(bugs["runs"])
-    text += (
-        f"To validate these tests, {known} known bugs can be injected into the server. Runs on real clusters "
-        f"[found]({FAULTS}#injected-bugs) {found} of them at commit {bugs['commit']}."
-    )
-    if part := results.get("simulated-bugs"):
-        text += f" The simulation found {sum(bool(run['found']) for run in part['runs'])} of {len(part['runs'])}."
-    if part := results.get("swarm"):
-        text += (
-            f" Runs under [heavy loads]({FAULTS}#heavy-loads) checked {valid_operations(part['runs']):,} operations on real clusters: "
-            f"{verdicts(collections.Counter(run['result'] for run in part['runs']))}. "
-        )
-        text += causes(FAULTS, [run["seed"] for run in part["runs"] if run["result"] == "invalid"])
+def simulated_bug_text(part: Json) -> str:
+    found = [run["found"]["cpu_s"] for run in part["runs"] if run["found"]]
+    text = f"The simulation found {len(found)} of the {len(part['runs'])} bugs."
+    if found:
+        text += f" The median of five searches for one bug took {min(found):.1f} to {max(found):.1f} s of CPU time."
+    if missed := [run["bug"] for run in part["runs"] if not run["found"]]:
+        text += f" **Not found:** {names(missed)}."
     return paragraph(text)
 
 
-def files():
-    """Returns the new text of each page. A part without stored results keeps its text."""
-    pages = {}
-    for name, part in stored().items():
-        page, render = PARTS[name]
-        pages.setdefault(page, {})[name] = render(part)
-    return {page: fill(page, parts) for page, parts in pages.items()}
+PARTS: dict[str, Callable[[Json], str]] = {
+    "swarm": runs_table,
+    "workloads": runs_table,
+    "bugs": bug_table,
+    "simulation": simulation_table,
+    "simulated-bugs": simulated_bug_text,
+}
+
+
+def readme() -> str:
+    evidence = record.stored(record.EVIDENCE)
+    parts = evidence["parts"]
+    sentences = []
+    if swarm := parts.get("swarm"):
+        workloads = series(f"`{workload}`" for workload in TRANSACTION_WORKLOADS)
+        sentences.append(
+            f"Runs under heavy loads and faults checked {transactions(swarm['runs']):,} transactions of the workloads "
+            f"{workloads}: {run_verdicts(swarm['runs'])}."
+        )
+    if part := parts.get("workloads"):
+        runs = part["runs"]
+        sentences.append(
+            f"{len({run['workload'] for run in runs})} workloads ran with {len(fault_kinds(runs))} kinds of faults: {run_verdicts(runs)}."
+        )
+    if part := parts.get("simulation"):
+        sentences.append(f"Simulated runs checked {part['operations']:,} operations: {verdicts(part['verdicts'])}.")
+    if part := parts.get("bugs"):
+        sentences.append(f"On real clusters, the tests found all {len(part['runs'])} bugs that were injected into the server.")
+    sentences.append(f"See the [evidence]({PAGE}) of commit {evidence['commit']}.")
+    return paragraph(" ".join(sentences))
+
+
+def files() -> dict[str, str]:
+    evidence = record.stored(record.EVIDENCE)
+    parts = {
+        name: render(part) if (part := evidence["parts"].get(name)) else f"The part `{name}` has not been recorded at this commit."
+        for name, render in PARTS.items()
+    }
+    parts["origin"] = paragraph(f"All recorded runs are from {record.origin(evidence)}.")
+    return {PAGE: fill(PAGE, parts)}

@@ -13,23 +13,28 @@ import re
 import sys
 
 import evidence
-from pages import ROOT, write
-from results import files, load, this_run, to_json
+import record
+from pages import ROOT
+from record import load
 
 MIN_WORKLOAD_SECONDS = 3600
-# The successful operations that the valid runs of a part must have.
-MIN_OPERATIONS = {"swarm": 5_000_000, "simulation": 2_000_000}
+# The successful operations that the valid runs of a part must have. For `swarm`, only transactions count.
+MIN_OPERATIONS = {"swarm": 1_000_000, "simulation": 2_000_000}
 
 
 def summarise_run(results):
     faults = [fault["nemesis"] for fault in results["faults"] if not fault["error"]]
-    return {
-        **{field: results["parameters"][field] for field in ["workload", "seed", "seconds", "nodes"]},
-        "operations": sum(counts["ok"] for counts in results["counts"].values()),
+    run = {
+        **{field: results["parameters"][field] for field in ["workload", "seed", "seconds", "nodes", "shards", "key_spread"]},
+        "operations": {function: counts["ok"] for function, counts in results["counts"].items()},
         "faults": len(faults),
         "fault_kinds": sorted(set(faults)),
         "result": results["valid"],
     }
+    if results["valid"] != "valid":
+        anomalies = sorted({anomaly["name"] for anomaly in results["verdict"]["anomalies"] + results["findings"]})
+        run["reason"] = ", ".join(anomalies) or " ".join(results["caveats"] or results["verdict"]["notes"])
+    return run
 
 
 def workloads(directory):
@@ -122,7 +127,7 @@ def simulated_bugs(directory):
 def missing_operations(name, directory, goal):
     """Returns how many successful operations the valid runs of a part lack."""
     if name == "swarm":
-        return max(0, goal - evidence.valid_operations(workloads(directory)["runs"]))
+        return max(0, goal - evidence.transactions(workloads(directory)["runs"]))
 
     lines = simulator_output(directory)
     missing = goal - simulated_operations(simulated_runs(lines).values())
@@ -148,6 +153,10 @@ def gaps(name, runs, directory):
             yield from (item for item in (directory / file).read_text().split() if item not in covered)
         if (seconds := sum(run["seconds"] for run in runs)) < MIN_WORKLOAD_SECONDS:
             yield f"{MIN_WORKLOAD_SECONDS - seconds} of {MIN_WORKLOAD_SECONDS} seconds"
+    if name == "swarm":
+        covered = {(run["workload"], evidence.keys(run)) for run in runs if run["result"] == "valid"}
+        needed = set(itertools.product(evidence.TRANSACTION_WORKLOADS, ["hot", "spread"])) - {("bank", "spread")}
+        yield from (f"{workload} with {keys} keys (raise --operations)" for workload, keys in sorted(needed - covered))
     if name in MIN_OPERATIONS and (missing := missing_operations(name, directory, MIN_OPERATIONS[name])):
         yield f"{missing:,} of {MIN_OPERATIONS[name]:,} operations (the same command continues)"
 
@@ -170,15 +179,13 @@ def failures(name, part, stores):
 def report(name, directory, stores):
     collect = {"workloads": workloads, "swarm": workloads, "bugs": bugs, "simulation": simulation, "simulated-bugs": simulated_bugs}
     origin = load(directory / "origin.json")
-    part = this_run(origin["commit"]) | origin | collect[name](directory)
-    _, render = evidence.PARTS[name]
-    print(render(part))
+    part = {"sha256": origin["sha256"]} | collect[name](directory)
+    print(evidence.PARTS[name](part))
 
     if stores:
         if missing := ", ".join(gaps(name, part.get("runs"), directory)):
             sys.exit(f"error: nothing was stored, because the runs lack: {missing}")
-        write({evidence.RESULTS: to_json(evidence.stored() | {name: part})})
-        write(files())
+        record.store(record.EVIDENCE, origin["commit"], {name: part})
     if reasons := "; ".join(failures(name, part, stores)):
         sys.exit(f"error: {reasons}")
 

@@ -6,9 +6,11 @@ usage: generate.py generate|check
 import re
 import sys
 
+import evidence
+import performance
+import record
 import reference
-import results
-from pages import ROOT, outdated, read, write
+from pages import ROOT, fill, outdated, read, write
 
 # Everything between white space counts, as for `wc -w`: also code and generated text.
 MAX_README_WORDS = 1000
@@ -42,11 +44,15 @@ def summary():
 
 
 def main(action):
-    files = {**reference.files(), **results.files(), "docs/SUMMARY.md": summary()}
+    readme = fill("README.md", {"performance": performance.readme(), "correctness": evidence.readme()})
+    files = {**reference.files(), **performance.files(), **evidence.files(), "README.md": readme, "docs/SUMMARY.md": summary()}
     if action == "generate":
         write(files)
     problems = [f"{path} is out of date: run scripts/docs generate" for path in outdated(files)]
     problems += unlisted_pages()
+    # The two records are written one after the other.
+    if action == "check":
+        problems += record.problems()
     if (words := len(files["README.md"].split())) > MAX_README_WORDS:
         problems.append(f"README.md has {words} words, and the limit is {MAX_README_WORDS}: move details into docs/")
     if problems:

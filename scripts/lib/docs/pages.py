@@ -4,40 +4,31 @@ import pathlib
 import re
 import sys
 import textwrap
+from collections.abc import Iterable, Sequence
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 
 
-def read(path):
+def read(path: str) -> str:
     return (ROOT / path).read_text(encoding="utf-8")
 
 
-def table(header, rows):
+def table(header: Sequence[str], rows: Iterable[Iterable[object]]) -> str:
     """Returns a Markdown table."""
     lines = [header, ["---"] * len(header), *rows]
     return "\n".join("| " + " | ".join(str(cell).replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
-def paragraph(text):
+def paragraph(text: str) -> str:
     return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)
 
 
-def series(words):
+def series(words: Iterable[object]) -> str:
     *others, last = map(str, words)
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def origin(part):
-    """Says where the results of a part come from."""
-    programs = f", with etcd {part['etcd']}" if "etcd" in part else ""
-    if "postgres" in part:
-        programs += f" and PostgreSQL {part['postgres']}"
-    if program := part.get("program"):
-        programs += f", with {program['build']} (SHA-256 `{program['sha256'][:12]}`)"
-    return f"Measured at commit {part['commit']} ({part['date']}){programs}, on {part['machine']}. {part.get('note', '')}".strip()
-
-
-def fill(path, parts):
+def fill(path: str, parts: dict[str, str]) -> str:
     """Returns the text of a page, with new text between the comments "BEGIN name" and "END name"."""
     text = read(path)
     for name, part in parts.items():
@@ -53,7 +44,7 @@ def outdated(files):
     return [path for path, text in files.items() if not (ROOT / path).exists() or read(path) != text]
 
 
-def write(files):
+def write(files: dict[str, str]) -> None:
     for path in outdated(files):
         (ROOT / path).write_text(files[path], encoding="utf-8")
         print(f"updated {path}")

@@ -1,7 +1,7 @@
 //! The section `tpcc`: the transactions New-Order and Payment of TPC-C, followed by a consistency check.
 //!
-//! Clause numbers refer to revision 5.11 of the specification. The result is not a tpmC: docs/reference/benchmarks.md
-//! lists the deviations.
+//! Clause numbers refer to revision 5.11 of the specification. The result is not a tpmC: benches/README.md lists the
+//! deviations.
 
 mod check;
 mod random;

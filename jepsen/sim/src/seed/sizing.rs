@@ -1,4 +1,4 @@
-//! Counts the work of each node in a cluster without faults, for docs/reference/sizing.md.
+//! Counts the work of each node in a cluster without faults, for `scripts/sim sizing`.
 //!
 //! The cluster has one shard of user keys for each node, and each of these shards receives the same load.
 
