@@ -61,9 +61,9 @@ check_release() {
 # measured_commit: prints the last commit that has changed the code, so that figures from later commits with the same code
 # count as one series. Fails if the code has uncommitted changes.
 measured_commit() {
-  local code=(Cargo.toml Cargo.lock src proto jepsen benches ':!*.md')
-  git -C "$root" diff --quiet HEAD -- "${code[@]}" || fail "commit your changes first: the results name their commit"
-  git -C "$root" log -1 --abbrev=8 --format=%h -- "${code[@]}"
+  local code_paths=(Cargo.toml Cargo.lock src proto jepsen benches ':!*.md')
+  git -C "$root" diff --quiet HEAD -- "${code_paths[@]}" || fail "commit your changes first: the results name their commit"
+  git -C "$root" log -1 --abbrev=8 --format=%h -- "${code_paths[@]}"
 }
 
 # need COMMAND HINT: exits with the hint if the command is not installed.
