@@ -33,7 +33,7 @@ use super::manifest;
 use super::options::{self, RocksOptions};
 use super::table_cursor::TableCursor;
 use super::verified_scan::{self, VerifiedRows};
-use crate::tuning::{BULK_READ_BYTES, MAX_SKIPPED_ROWS};
+use crate::tuning::{BULK_READ_BYTES, MAX_SKIPPED_ROWS, STOPPED_WRITES_POLL_INTERVAL};
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_rows::engine::{CorruptionHandler, Family, GcState, ReadTier, RowIter, not_cached};
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
@@ -183,10 +183,36 @@ impl Database {
     /// Adds a batch to the memtables. It is not durable until the next flush.
     pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<()> {
         disable_perf_counters();
+        self.change("write", || self.wait_while_stopped())?;
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         let write = || self.db.write_opt(batch, &options);
         self.change("write", || self.empty_ranges.while_adding(write))
+    }
+
+    /// Waits while RocksDB has stopped all writes for its flushes or compactions, and fails if one of these has failed.
+    ///
+    /// A write would also wait. But if the disk becomes full meanwhile, RocksDB 11.8 doesn't return the error: the write waits
+    /// for an automatic recovery, which needs much free space. So this polls with empty writes that refuse to wait. Such a
+    /// write also replaces full memtables, so the next one doesn't cause a stop itself.
+    fn wait_while_stopped(&self) -> Result<(), rocksdb::Error> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        options.set_no_slowdown(true);
+        loop {
+            match self.db.write_opt(rocksdb::WriteBatch::default(), &options) {
+                Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => {}
+                outcome => return outcome,
+            }
+
+            // Otherwise, writes are only slowed down, which each one does for a limited time.
+            let is_stopped = self.db.property_int_value("rocksdb.is-write-stopped")? == Some(1);
+            if !is_stopped {
+                return Ok(());
+            }
+            std::thread::sleep(STOPPED_WRITES_POLL_INTERVAL);
+        }
     }
 
     /// Chooses whether the next files of the family `current` get whole or partitioned indexes and filters; see

@@ -62,6 +62,8 @@ pub(crate) const UNTHROTTLED_FILES: u32 = 16;
 pub(crate) const THROTTLE_PAUSE_PER_MIB: Duration = Duration::from_micros(1500);
 /// Shorter pauses are skipped, so that small writes don't wait for large ones.
 pub(crate) const MIN_THROTTLE_PAUSE: Duration = Duration::from_millis(2);
+/// Much shorter than the flush for which a stopped write usually waits.
+pub(crate) const STOPPED_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 // --- Ingesting files ---
 pub(crate) const STAGING_BUFFER_BYTES: usize = 256 * 1024;

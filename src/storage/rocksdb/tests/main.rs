@@ -4,6 +4,7 @@
 
 mod crashes;
 mod disk_use;
+mod full_disk;
 mod restarts;
 mod rocksdb_versions;
 mod write_back;

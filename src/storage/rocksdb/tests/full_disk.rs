@@ -1,0 +1,123 @@
+//! Another program fills the disk while the engine writes. Each call must then succeed or fail, but not wait.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_types::{KeyRange, Result};
+
+const ROUNDS: u64 = 12;
+const PATIENCE: Duration = Duration::from_secs(20);
+
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mount = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", "size=32m", "tmpfs"])
+            .arg(dir.path())
+            .status();
+        assert!(mount.expect("runs").success());
+        Self(dir)
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    fn fill(&self) {
+        let mut filler = File::create(self.path().join("filler")).expect("creates");
+        std::io::copy(&mut std::io::repeat(1), &mut filler).expect_err("the disk is limited");
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(self.path()).status();
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Writer {
+    Rows { value_bytes: usize },
+    Deletions,
+    Syncs,
+}
+
+impl Writer {
+    fn write(self, engine: &RocksEngine, random: &mut SmallRng) -> Result<()> {
+        let mut batch = WriteBatch::new();
+        let mut key = || random.random::<u16>().to_be_bytes().to_vec();
+        for family in [Family::Current, Family::Lock, Family::Group] {
+            match self {
+                Self::Rows { value_bytes } => batch.put(family, key(), vec![1; value_bytes]),
+                Self::Deletions => batch.delete_range(family, KeyRange::prefix(key())),
+                Self::Syncs => batch.put(family, key(), "synced"),
+            }
+        }
+        match self {
+            Self::Syncs => engine.write(batch, Durability::Synced),
+            _ => engine.write(batch, Durability::Buffered),
+        }
+    }
+}
+
+fn fill_during_writes(round: u64) {
+    let mut random = SmallRng::seed_from_u64(kvorum_test_support::seeded::seed() ^ round);
+    let disk = SmallDisk::mount();
+    // With small memtables, writes often wait for a flush. After a failed one, RocksDB resumes only when 64 MiB are free.
+    let options = RocksOptions {
+        write_buffer_bytes: 1 << 20,
+        ..RocksOptions::default()
+    };
+    let engine = Arc::new(RocksEngine::open(&disk.path().join("db"), &options).expect("opens"));
+
+    let value_bytes = [1000, 100_000][round as usize % 2];
+    let mut writers = vec![Writer::Rows { value_bytes }, Writer::Deletions];
+    writers.extend(vec![Writer::Syncs; round as usize % 3]);
+    let must_stop = Arc::new(AtomicBool::new(false));
+    let (ended, has_ended) = mpsc::channel();
+    for writer in writers.clone() {
+        let (engine, must_stop, ended) = (engine.clone(), must_stop.clone(), ended.clone());
+        let mut random = SmallRng::seed_from_u64(random.random());
+        thread::spawn(move || {
+            while !must_stop.load(Ordering::Relaxed) && writer.write(&engine, &mut random).is_ok() {
+                thread::sleep(Duration::from_micros(random.random_range(0..500)));
+            }
+            drop(engine);
+            ended.send(()).expect("the test waits");
+        });
+    }
+    // The last writer closes the engine.
+    drop(engine);
+
+    thread::sleep(Duration::from_millis(random.random_range(0..50)));
+    disk.fill();
+    thread::sleep(Duration::from_millis(random.random_range(0..100)));
+    std::fs::remove_file(disk.path().join("filler")).expect("removes");
+
+    must_stop.store(true, Ordering::Relaxed);
+    for _ in &writers {
+        let outcome = has_ended.recv_timeout(PATIENCE);
+        assert!(
+            outcome.is_ok(),
+            "a call hangs in round {round}: {writers:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root: run scripts/test --all"]
+fn as_root_no_call_waits_for_a_disk_that_another_program_has_filled() {
+    (0..ROUNDS).for_each(fill_during_writes);
+}
