@@ -35,9 +35,11 @@ def this_machine() -> str:
 
 
 def store(path: str, commit: str, parts: Json) -> None:
-    """Adds parts to a record. Its other parts are kept only if they are from the same commit and machine."""
+    """Adds parts to a record. Its other parts are kept if they are from the same commit, and for timings, the same machine."""
     old, machine = stored(path), this_machine()
-    is_same_series = (old["commit"], old["machine"]) == (commit, machine)
+    is_same_series = old["commit"] == commit and (path == EVIDENCE or old["machine"] == machine)
+    if is_same_series:
+        machine = old["machine"] if machine in old["machine"] else f"{old['machine']}, and {machine}"
     record = {
         "commit": commit,
         "date": datetime.datetime.now(datetime.timezone.utc).date().isoformat(),
