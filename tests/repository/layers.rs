@@ -160,7 +160,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn the_store_names_no_feature() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
+    let src = Path::new("../../src");
 
     let mut violations = Vec::new();
     for path in STORE_GROUPS
@@ -171,7 +171,7 @@ fn the_store_names_no_feature() {
         let Ok(text) = fs::read_to_string(&path) else {
             continue;
         };
-        let file = path.strip_prefix(&src).unwrap().display();
+        let file = path.strip_prefix(src).unwrap().display();
         let text = format!("{file}\n{text}").to_lowercase();
         let exception = EXCEPTIONS.iter().find(|(end, _)| path.ends_with(end));
 
