@@ -118,8 +118,7 @@ def section_text(name: str, section: Json | None) -> str:
     if section is None:
         return f"`scripts/bench --section {name}` has not been recorded at this commit."
     method = f"`scripts/bench --section {name} --rounds {section['rounds']} --seconds {section['round_seconds']}`"
-    stolen = f", with {section['stolen_percent']:.0f}% stolen time" if section.get("stolen_percent") else ""
-    return f"{method}{stolen}:\n\n{TABLES[name](section)}"
+    return f"{method}, with {section['stolen_percent']:.0f}% stolen time:\n\n{TABLES[name](section)}"
 
 
 def peers(overview: Json) -> str:

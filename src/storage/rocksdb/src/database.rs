@@ -193,9 +193,9 @@ impl Database {
 
     /// Waits while RocksDB has stopped all writes for its flushes or compactions, and fails if one of these has failed.
     ///
-    /// A write would also wait. But if the disk becomes full meanwhile, RocksDB 11.8 doesn't return the error: the write waits
-    /// for an automatic recovery, which needs much free space. So this polls with empty writes that refuse to wait. Such a
-    /// write also replaces full memtables, so the next one doesn't cause a stop itself.
+    /// A plain write would also wait, but RocksDB 11.8 doesn't end its wait if the flush finds the disk full. It tries to
+    /// recover instead, which needs much free space. So this polls with empty writes that refuse to wait. They also replace
+    /// full memtables, so the real write doesn't cause a stop itself.
     fn wait_while_stopped(&self) -> Result<(), rocksdb::Error> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
@@ -206,7 +206,7 @@ impl Database {
                 outcome => return outcome,
             }
 
-            // Otherwise, writes are only slowed down, which each one does for a limited time.
+            // The empty write is also refused if RocksDB only delays writes. Such a delay ends by itself.
             let is_stopped = self.db.property_int_value("rocksdb.is-write-stopped")? == Some(1);
             if !is_stopped {
                 return Ok(());

@@ -16,11 +16,11 @@ use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::{KeyRange, Result};
 
 const ROUNDS: u64 = 12;
-const PATIENCE: Duration = Duration::from_secs(20);
+const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 
-struct SmallDisk(tempfile::TempDir);
+struct Tmpfs(tempfile::TempDir);
 
-impl SmallDisk {
+impl Tmpfs {
     fn mount() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let mount = Command::new("mount")
@@ -41,7 +41,7 @@ impl SmallDisk {
     }
 }
 
-impl Drop for SmallDisk {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(self.path()).status();
     }
@@ -55,6 +55,19 @@ enum Writer {
 }
 
 impl Writer {
+    fn write_until(
+        self,
+        must_stop: &AtomicBool,
+        engine: &RocksEngine,
+        random: &mut SmallRng,
+    ) -> Result<()> {
+        while !must_stop.load(Ordering::Relaxed) {
+            self.write(engine, random)?;
+            thread::sleep(Duration::from_micros(random.random_range(0..500)));
+        }
+        Ok(())
+    }
+
     fn write(self, engine: &RocksEngine, random: &mut SmallRng) -> Result<()> {
         let mut batch = WriteBatch::new();
         let mut key = || random.random::<u16>().to_be_bytes().to_vec();
@@ -72,9 +85,10 @@ impl Writer {
     }
 }
 
-fn fill_during_writes(round: u64) {
+/// Returns the number of writers that have received an error.
+fn fill_during_writes(round: u64) -> usize {
     let mut random = SmallRng::seed_from_u64(kvorum_test_support::seeded::seed() ^ round);
-    let disk = SmallDisk::mount();
+    let disk = Tmpfs::mount();
     // With small memtables, writes often wait for a flush. After a failed one, RocksDB resumes only when 64 MiB are free.
     let options = RocksOptions {
         write_buffer_bytes: 1 << 20,
@@ -88,14 +102,14 @@ fn fill_during_writes(round: u64) {
     let must_stop = Arc::new(AtomicBool::new(false));
     let (ended, has_ended) = mpsc::channel();
     for writer in writers.clone() {
-        let (engine, must_stop, ended) = (engine.clone(), must_stop.clone(), ended.clone());
+        let engine = engine.clone();
+        let must_stop = must_stop.clone();
+        let ended = ended.clone();
         let mut random = SmallRng::seed_from_u64(random.random());
         thread::spawn(move || {
-            while !must_stop.load(Ordering::Relaxed) && writer.write(&engine, &mut random).is_ok() {
-                thread::sleep(Duration::from_micros(random.random_range(0..500)));
-            }
+            let outcome = writer.write_until(&must_stop, &engine, &mut random);
             drop(engine);
-            ended.send(()).expect("the test waits");
+            ended.send(outcome).expect("the test waits");
         });
     }
     // The last writer closes the engine.
@@ -107,17 +121,19 @@ fn fill_during_writes(round: u64) {
     std::fs::remove_file(disk.path().join("filler")).expect("removes");
 
     must_stop.store(true, Ordering::Relaxed);
+    let mut failures = 0;
     for _ in &writers {
-        let outcome = has_ended.recv_timeout(PATIENCE);
-        assert!(
-            outcome.is_ok(),
-            "a call hangs in round {round}: {writers:?}"
-        );
+        let Ok(outcome) = has_ended.recv_timeout(HANG_TIMEOUT) else {
+            panic!("a call hangs in round {round}: {writers:?}");
+        };
+        failures += usize::from(outcome.is_err());
     }
+    failures
 }
 
 #[test]
 #[ignore = "needs root: run scripts/test --all"]
 fn as_root_no_call_waits_for_a_disk_that_another_program_has_filled() {
-    (0..ROUNDS).for_each(fill_during_writes);
+    let failures: usize = (0..ROUNDS).map(fill_during_writes).sum();
+    assert!(failures > 0, "no write has met the full disk");
 }
