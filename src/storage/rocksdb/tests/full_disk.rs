@@ -131,8 +131,13 @@ fn fill_during_writes(round: u64) -> usize {
     failures
 }
 
+/// Debian's RocksDB 7.8 has faults of its own on a full disk; see docs/decisions/storage/rocksdb.md.
 #[test]
-#[ignore = "needs root: run scripts/test --all"]
+#[cfg_attr(
+    system_rocksdb,
+    ignore = "needs RocksDB 11: run scripts/release test --all"
+)]
+#[cfg_attr(not(system_rocksdb), ignore = "needs root: run scripts/test --all")]
 fn as_root_no_call_waits_for_a_disk_that_another_program_has_filled() {
     let failures: usize = (0..ROUNDS).map(fill_during_writes).sum();
     assert!(failures > 0, "no write has met the full disk");
