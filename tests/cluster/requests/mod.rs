@@ -16,5 +16,6 @@ mod range_deletions;
 mod reads;
 mod services;
 mod shared_keys;
+mod slow_commits;
 mod snapshot_reads;
 mod transactions;

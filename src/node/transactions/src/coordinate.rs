@@ -228,15 +228,18 @@ fn start_coordinator(
     let is_large = !transfer_time(&commit.part).is_zero();
     let defers_cleanup =
         commit.may_defer_cleanup() && !is_large && leads_primary(&host.context, &commit);
-    let large_commit = if is_large {
-        LargeCommit::register(&host, txn)
+
+    // A range may contain any number of rows, and its shard checks them all before it prepares.
+    let may_be_slow = is_large || !commit.part.ranges.is_empty();
+    let slow_commit = if may_be_slow {
+        SlowCommit::register(&host, txn)
     } else {
         None
     };
     let resources = CoordinatorResources {
         _memory: memory,
         _running: host.coordinators.token(),
-        _large_commit: large_commit,
+        _slow_commit: slow_commit,
     };
 
     let (coordinator, first_actions) = Coordinator::start(commit, shards);
@@ -284,20 +287,21 @@ fn leads_primary(context: &NodeContext, commit: &TxnCommit) -> bool {
 struct CoordinatorResources {
     _memory: CommitMemory,
     _running: TaskTrackerToken,
-    _large_commit: Option<LargeCommit>,
+    _slow_commit: Option<SlowCommit>,
 }
 
-/// An entry in [`TxnHost::large_commits`], which is removed when this value is dropped. The locks of a large commit may
-/// expire while its data is still being sent. The entry keeps recovery from treating the commit as abandoned.
-struct LargeCommit {
+/// An entry in [`TxnHost::slow_commits`], which is removed when this value is dropped. The first locks of a commit may
+/// expire while its data is still being sent, or its ranges are being validated. The entry keeps recovery from treating
+/// the commit as abandoned.
+struct SlowCommit {
     host: Weak<TxnHost>,
     txn: TxnId,
 }
 
-impl LargeCommit {
+impl SlowCommit {
     /// Returns `None` if another coordinator of the transaction has the entry.
     fn register(host: &Arc<TxnHost>, txn: TxnId) -> Option<Self> {
-        let is_new = host.large_commits.lock().insert(txn);
+        let is_new = host.slow_commits.lock().insert(txn);
         if !is_new {
             return None;
         }
@@ -306,10 +310,10 @@ impl LargeCommit {
     }
 }
 
-impl Drop for LargeCommit {
+impl Drop for SlowCommit {
     fn drop(&mut self) {
         if let Some(host) = self.host.upgrade() {
-            host.large_commits.lock().remove(&self.txn);
+            host.slow_commits.lock().remove(&self.txn);
         }
     }
 }

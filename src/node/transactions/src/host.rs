@@ -23,9 +23,9 @@ pub struct TxnHost {
     pub(super) driver: TxnDriverHandle,
     /// Each running coordinator holds a token of this tracker.
     pub(super) coordinators: TaskTracker,
-    /// The commits that this node coordinates, and whose transfer may take longer than their locks live. Recovery leaves
-    /// them alone.
-    pub(super) large_commits: Mutex<BTreeSet<TxnId>>,
+    /// The commits that this node coordinates, and whose transfer or validation may take longer than their locks live.
+    /// Recovery leaves them alone.
+    pub(super) slow_commits: Mutex<BTreeSet<TxnId>>,
 }
 
 impl TxnHost {
@@ -37,7 +37,7 @@ impl TxnHost {
             write_checks: WriteChecks::default(),
             driver: TxnDriverHandle::default(),
             coordinators: TaskTracker::new(),
-            large_commits: Mutex::default(),
+            slow_commits: Mutex::default(),
         }
     }
 

@@ -218,7 +218,7 @@ impl Recoveries {
                 return;
             };
             if let Some(primary) = undecided_primary
-                && is_large_commit_running(&router, txn, &primary).await
+                && is_slow_commit_running(&router, txn, &primary).await
             {
                 return;
             }
@@ -229,9 +229,9 @@ impl Recoveries {
     }
 }
 
-/// Asks the leader of the primary key whether it still coordinates `txn` as a large commit. Sending such a commit can
-/// take so long that its first locks expire. Without a reply, the coordinator counts as dead.
-async fn is_large_commit_running(router: &TxnRouter, txn: TxnId, primary: &Bytes) -> bool {
+/// Asks the leader of the primary key whether it still coordinates `txn` as a slow commit: a large one, or one that
+/// reads ranges. These can take so long that their first locks expire. Without a reply, the coordinator counts as dead.
+async fn is_slow_commit_running(router: &TxnRouter, txn: TxnId, primary: &Bytes) -> bool {
     let reply = router
         .attempt(txn, primary, TxnRequest::IsCoordinating)
         .await;

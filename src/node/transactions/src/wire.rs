@@ -84,7 +84,7 @@ pub enum TxnRequest {
     Unlock,
     /// Record that the transaction waits for an unreplicated lock of this owner.
     WaitFor(u128),
-    /// Ask whether the leader is still coordinating the transaction as a large commit.
+    /// Ask whether the leader is still coordinating the transaction as a slow commit.
     IsCoordinating,
     /// Try to apply the commands of many transactions. The transaction of the message is not used.
     List(TxnList),
@@ -271,7 +271,7 @@ pub async fn serve(host: &TxnHost, message: TxnMessage, deadline: Instant) -> Re
             Ok(TxnReply::LockStatus(window))
         }
         TxnRequest::IsCoordinating => {
-            let is_coordinating = host.large_commits.lock().contains(&txn);
+            let is_coordinating = host.slow_commits.lock().contains(&txn);
             Ok(TxnReply::Coordinating(is_coordinating))
         }
         TxnRequest::Expedite => {
