@@ -7,6 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use kvorum::client::Batch;
 
 use super::{connect, next_events, next_response, revision};
+use crate::incidents::metric;
 use crate::support::{Cluster, Process, TIMEOUT, WITH_ETCD, eventually};
 
 fn everything(start_revision: i64) -> Option<WatchOptions> {
@@ -278,9 +279,14 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
             .expect("a response in time")
         {
             // The node cancels the stream if the writes have taken more than a minute.
-            Err(error)
-                if !was_cancelled && error.to_string().contains("has not read its response") =>
-            {
+            Err(error) if !was_cancelled => {
+                // If a message was cut off, the client reports that instead of the node's reason.
+                let reasons = ["has not read its response", "Unexpected EOF"];
+                let text = error.to_string();
+                assert!(reasons.iter().any(|reason| text.contains(reason)), "{text}");
+                let cancelled = metric(&cluster.nodes[0], "kvorum_unread_responses_total").await;
+                assert_eq!(cancelled, Ok(1.0));
+
                 was_cancelled = true;
                 let rest = WatchOptions::new()
                     .with_prefix()

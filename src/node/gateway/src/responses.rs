@@ -2,7 +2,8 @@
 //!
 //! The HTTP server asks for the next part of a response only when it has room for it. So a stream that isn't read is
 //! paused. The server can't give back a part that it has taken, so it gets large messages in small pieces. The rest
-//! stays here, where it can be dropped together with the call.
+//! stays here, where it can be dropped together with the call. After half a message, gRPC requires clients to report
+//! `INTERNAL`, so they don't see the reason for that cancellation.
 //!
 //! ```text
 //! Open ── unread for too long ──> Cancelled ── the server polls, and gets the error ──> Ended
