@@ -62,8 +62,17 @@ pub async fn lock_machine() -> SemaphorePermit<'static> {
 }
 
 /// Repeats `check` until it succeeds. After [`TIMEOUT`], fails the test with the last reason.
-pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let give_up_at = Instant::now() + TIMEOUT;
+pub async fn eventually<T>(what: &str, check: impl AsyncFnMut() -> Result<T, String>) -> T {
+    eventually_within(TIMEOUT, what, check).await
+}
+
+/// Like [`eventually`], for work that takes minutes.
+pub async fn eventually_within<T>(
+    timeout: Duration,
+    what: &str,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
+    let give_up_at = Instant::now() + timeout;
     let mut why = "there was none".to_owned();
     loop {
         why = match tokio::time::timeout_at(give_up_at, check()).await {
@@ -73,7 +82,7 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T,
         };
         assert!(
             Instant::now() < give_up_at,
-            "timed out after {TIMEOUT:?}, waiting until {what}: {why}"
+            "timed out after {timeout:?}, waiting until {what}: {why}"
         );
         tokio::time::sleep(POLL).await;
     }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::disk_full::{SmallDisk, cluster_on, write_mib};
 use super::{command, require};
-use crate::support::{Cluster, Process, WITH_ETCD, eventually};
+use crate::support::{Cluster, Process, TIMEOUT, WITH_ETCD, eventually, eventually_within};
 
 const DISK_MIB: u64 = 200;
 const DEFAULT_MAX_MOVES: u32 = 2;
@@ -54,7 +54,7 @@ impl FullCluster {
     async fn fill(&self, put: impl Fn(&Txn, String) -> kvorum::Result<()> + Sync) {
         let mut written = 0;
         let mut written_at = Instant::now();
-        eventually("the disks stay full", async || {
+        eventually_within(3 * TIMEOUT, "the disks stay full", async || {
             loop {
                 let put_all = |txn: Txn| {
                     let result = (written..written + KEYS_PER_TXN)

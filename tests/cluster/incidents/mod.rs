@@ -64,12 +64,9 @@ pub async fn overview(node: &Process) -> Result<serde_json::Value, String> {
 
 /// Runs `kvorum` with the node as its endpoint. Returns the exit code, and the standard output followed by the errors.
 pub async fn command(node: &Process, arguments: &[&str]) -> (i32, String) {
-    let mut command = kvorum();
+    let mut command = tokio::process::Command::from(kvorum());
     command.env("KVORUM_ENDPOINTS", &node.grpc).args(arguments);
-    let output = tokio::task::spawn_blocking(move || command.output())
-        .await
-        .expect("no panic")
-        .expect("it runs");
+    let output = command.kill_on_drop(true).output().await.expect("it runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     (output.status.code().expect("an exit code"), text)
 }

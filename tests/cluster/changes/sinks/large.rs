@@ -5,7 +5,7 @@ use kvorum::client::{ChangeEvent, Since, SubscribeOptions};
 use kvorum::types::limits::MAX_TXN_KEYS;
 use kvorum_protocol::v1::{self, session_request::Request};
 
-use super::{Replica, caught_up, put_all};
+use super::{Replica, caught_up_within, put_all};
 use crate::changes::read_until;
 use crate::support::{Cluster, TIMEOUT};
 
@@ -101,9 +101,9 @@ async fn a_million_deletions_need_little_memory(replica: Replica) {
     for first in (0..KEYS).step_by(STEP) {
         put_all(&client, (first..first + STEP).map(key), "1").await;
     }
-    caught_up(&client).await;
+    caught_up_within(5 * TIMEOUT, &client).await;
     delete(&client, &[(0, KEYS)], "after").await;
-    caught_up(&client).await;
+    caught_up_within(5 * TIMEOUT, &client).await;
     replica.assert_equal(&source).await;
     let status =
         std::fs::read_to_string(format!("/proc/{}/status", sink.id())).expect("the sink runs");

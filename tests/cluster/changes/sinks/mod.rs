@@ -10,6 +10,7 @@ mod recovery;
 mod unique;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kvorum::Client;
 use kvorum::client::ScanOptions;
@@ -19,7 +20,7 @@ use kvorum_test_support::seeded;
 use tokio::sync::Semaphore;
 
 use crate::incidents::{command, require};
-use crate::support::{Cluster, Process, eventually, kvorum};
+use crate::support::{Cluster, Process, TIMEOUT, eventually, eventually_within, kvorum};
 
 /// The name of the sink, and of its table.
 const NAME: &str = "bank";
@@ -173,7 +174,7 @@ async fn put_all(
     keys: impl Iterator<Item: AsRef<[u8]>> + Clone,
     value: &'static str,
 ) {
-    let client = client.with_deadline(crate::support::TIMEOUT);
+    let client = client.with_deadline(TIMEOUT);
     let written = client
         .transact(|txn| std::future::ready(keys.clone().try_for_each(|key| txn.put(key, value))));
     written.await.expect("written");
@@ -181,11 +182,15 @@ async fn put_all(
 
 /// Waits until the sink reports that it has copied everything that is committed now.
 async fn caught_up(client: &Client) {
+    caught_up_within(TIMEOUT, client).await;
+}
+
+async fn caught_up_within(timeout: Duration, client: &Client) {
     let now = eventually("there is a timestamp", async || {
         client.timestamp().await.map_err(|error| error.message)
     })
     .await;
-    eventually("the sink has caught up", async || {
+    eventually_within(timeout, "the sink has caught up", async || {
         let record = client
             .connection()
             .find_consumer(NAME)
