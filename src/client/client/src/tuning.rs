@@ -125,8 +125,10 @@ pub(crate) const LEASE_PRECISION: Duration = Duration::from_millis(100);
 pub(crate) const CLEARED_ROWS: u64 = 4_000;
 /// A row that expires within this time is left to the target, because its deletion would conflict with the expiry.
 pub(crate) const IMMINENT_EXPIRY_MS: u64 = 2_000;
-/// The minimum time for which `ClusterTarget::delete_expiring_rows` keeps expiries out of ranges.
+/// The minimum time for which expiries are kept out of the rows that a batch deletes.
 pub(crate) const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
+/// After this many conflicts in a row, single keys are deleted ahead of their batch. A retry avoids a lone expiry.
+pub(crate) const CONFLICTS_OF_STALL: u32 = 3;
 /// The number of shards whose changelogs are read at a time.
 pub(crate) const SINK_CONCURRENT_SHARDS: usize = 16;
 /// The number of keys that are read or extended together.

@@ -161,25 +161,40 @@ async fn a_deleted_range_deletes_no_foreign_row() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_range_is_deleted_although_its_keys_keep_expiring() -> Result<()> {
+async fn copy_deletion_of_expiring_keys(delete: impl AsyncFn(&Client) -> Result<()>) -> Result<()> {
     let (source, client, replica) = copied(0).await;
-    // A key expires every 20 ms, for longer than the test waits.
+    // A key expires every 10 ms, for longer than the test waits.
     for first in (0..14_000).step_by(500) {
         let mut batch = Batch::new();
         for (number, key) in (first..).zip(keys(first..first + 500)) {
-            let ttl = Duration::from_millis(2_000 + 20 * number as u64);
+            let ttl = Duration::from_millis(2_000 + 10 * number as u64);
             batch = batch.then_put_with_expiry(key, "1", ttl);
         }
         client.batch(batch).await?;
     }
     replica.sink(&source, "run --once", 0).await;
-    client.delete_prefix("row/").await?;
+    delete(&client).await?;
     let copy = replica.sink(&source, "run --once", 0);
-    tokio::time::timeout(TIMEOUT, copy)
+    tokio::time::timeout(Duration::from_secs(60), copy)
         .await
         .expect("the range is deleted");
     assert_eq!(replica.rows().await.len(), 0);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_range_is_deleted_although_its_keys_keep_expiring() -> Result<()> {
+    copy_deletion_of_expiring_keys(async |client| {
+        let deleted = client.transact(async |txn| txn.delete_prefix("row/"));
+        deleted.await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn batches_are_deleted_although_their_keys_keep_expiring() -> Result<()> {
+    copy_deletion_of_expiring_keys(async |client| client.delete_prefix("row/").await.map(drop))
+        .await
 }

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 
 use super::record::SinkRecord;
 use super::txn::{Events, TargetTxn, does_not_fit, of_target, read_each};
-use crate::Row;
 use crate::sink::batch::SinkBatch;
 use crate::sink::event::SinkEvent;
 use crate::tuning::COMMIT_RANGE_TIMEOUT;
@@ -160,15 +159,15 @@ impl TargetTxn {
         self.send(commit).await.map(drop)
     }
 
-    /// Deletes rows, unless one of them or the sink's record has changed.
-    pub async fn delete(&self, rows: &[Row]) -> Result<()> {
-        if rows.is_empty() {
+    /// Deletes keys, unless one of them or the sink's record has changed.
+    pub async fn delete(&self, keys: Vec<Bytes>) -> Result<()> {
+        if keys.is_empty() {
             return Ok(());
         }
         let mut commit = self.guarded_commit();
-        for Row { key, .. } in rows {
-            commit.read_keys.push(key.clone());
-            commit.writes.push(write(key, None, Expiry::Never));
+        for key in keys {
+            commit.writes.push(write(&key, None, Expiry::Never));
+            commit.read_keys.push(key);
         }
         self.send(commit).await.map(drop)
     }

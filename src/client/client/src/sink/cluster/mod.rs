@@ -7,10 +7,9 @@ mod txn;
 
 mod assumed_rows;
 mod commit;
+mod expiring_rows;
 
 mod leases;
-
-use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::time::Instant;
@@ -20,7 +19,7 @@ use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::target::{Target, TargetOptions, TargetState};
 use super::verify::Comparison;
-use crate::tuning::{CLEARED_ROWS, IMMINENT_EXPIRY_MS, KEYS_PER_STEP, MIN_QUIET_TIME};
+use crate::tuning::{CLEARED_ROWS, CONFLICTS_OF_STALL, KEYS_PER_STEP, MIN_QUIET_TIME};
 use crate::{Client, ClientBuilder, Row, ScanOptions};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after, printable};
 use leases::{LeaseTimes, LeasedKeys};
@@ -36,6 +35,8 @@ pub struct ClusterTarget {
     builder: ClientBuilder,
     client: Option<Client>,
     leased: LeasedKeys,
+    /// The number of commits that have conflicted since the last batch was written.
+    conflicts: u32,
 }
 
 impl ClusterTarget {
@@ -45,6 +46,7 @@ impl ClusterTarget {
             builder,
             client: None,
             leased: LeasedKeys::default(),
+            conflicts: 0,
         }
     }
 
@@ -100,37 +102,21 @@ impl ClusterTarget {
                 events.retain(|_, event| event.change.value.is_none());
                 txn.commit(&events, &ranges, batch, has_leases).await?;
             }
-            Err(error) if error.kind == ErrorKind::Conflict && !ranges.is_empty() => {
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                self.conflicts = self.conflicts.saturating_add(1);
                 let quiet_time = MIN_QUIET_TIME.max(3 * started.elapsed());
                 self.delete_expiring_rows(ranges, txn.ts, quiet_time, batch)
                     .await?;
+                if self.conflicts >= CONFLICTS_OF_STALL {
+                    self.delete_expiring_keys(&events, txn.ts, quiet_time, batch)
+                        .await?;
+                }
                 return Err(error);
             }
             result => result?,
         }
+        self.conflicts = 0;
         self.leased.written(&events, &times);
-        Ok(())
-    }
-
-    /// Deletes the rows of these ranges that expire within `quiet_time`. The commit that deletes the ranges also reads them,
-    /// so it could never succeed while rows keep expiring there.
-    async fn delete_expiring_rows(
-        &mut self,
-        ranges: Vec<KeyRange>,
-        checked: Timestamp,
-        quiet_time: Duration,
-        batch: &SinkBatch<'_>,
-    ) -> Result<()> {
-        let is_expiring = |row: &Row, now: Timestamp| {
-            let expiry_ms = row.record.expiry.unix_ms();
-            let left_ms = expiry_ms.map(|ms| ms.saturating_sub(now.unix_ms()));
-            left_ms.is_some_and(|ms| {
-                ms > IMMINENT_EXPIRY_MS && Duration::from_millis(ms) <= quiet_time
-            })
-        };
-        for range in ranges {
-            self.delete_rows(range, checked, is_expiring, batch).await?;
-        }
         Ok(())
     }
 
@@ -207,7 +193,8 @@ impl ClusterTarget {
             let newer: Vec<_> = newer.map(|row| &row.key).collect();
             ForeignRows::refuse(newer.len() as u64, &newer)?;
             rows.retain(|row| is_selected(row, txn.ts));
-            match txn.delete(&rows).await {
+            let keys = rows.into_iter().map(|row| row.key).collect();
+            match txn.delete(keys).await {
                 Ok(()) => rest = range.intersect(&following),
                 // A row has expired or was written, so read them again.
                 Err(error) if error.kind == ErrorKind::Conflict => {}
