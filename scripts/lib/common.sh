@@ -58,11 +58,11 @@ check_release() {
   echo "$1 has no failpoints and no injected bugs"
 }
 
-# measured_commit: prints the last commit that has changed the code, so that figures from later commits with the same code
-# count as one series. Fails if the code has uncommitted changes.
+# measured_commit: prints the last commit that has changed the product or the benchmark, so that figures from later commits with
+# the same code count as one series. Fails if this code or the test harness has uncommitted changes.
 measured_commit() {
-  local code_paths=(Cargo.toml Cargo.lock src proto jepsen benches ':!*.md')
-  git -C "$root" diff --quiet HEAD -- "${code_paths[@]}" || fail "commit your changes first: the results name their commit"
+  local code_paths=(Cargo.toml Cargo.lock src proto benches ':!*.md')
+  git -C "$root" diff --quiet HEAD -- jepsen "${code_paths[@]}" || fail "commit your changes first: the results name their commit"
   git -C "$root" log -1 --abbrev=8 --format=%h -- "${code_paths[@]}"
 }
 

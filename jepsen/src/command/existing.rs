@@ -14,9 +14,10 @@ use kvorum_jepsen::workload::{EtcdOptions, WorkloadKind};
 use kvorum_routing::GrpcDialer;
 
 /// The options that apply only to a cluster that the run starts.
-const OWN_CLUSTER: [&str; 11] = [
+const OWN_CLUSTER: [&str; 12] = [
     "nemesis",
     "swarm",
+    "sparse",
     "liveness",
     "nodes",
     "shards",

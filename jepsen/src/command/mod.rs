@@ -41,8 +41,12 @@ struct Args {
     liveness: bool,
     /// Let the seed choose a heavy load, its keys, the cluster, and up to three of the faults in --nemesis. Without
     /// --workload, it also chooses the workload
-    #[arg(long, conflicts_with_all = ["nodes", "rate", "clients", "shards", "bugs", "check", "list"])]
+    #[arg(long, conflicts_with_all = NOT_WITH_SWARM)]
     swarm: bool,
+    /// With --swarm, use 1,024 times the usual keys, so that few transactions conflict. Affects the workloads for which
+    /// the seed would choose the keys
+    #[arg(long, requires = "swarm", conflicts_with_all = NOT_WITH_SWARM)]
+    sparse: bool,
     /// Duration of the workload in seconds
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
@@ -131,6 +135,10 @@ Exit code: 0 valid, 1 invalid, 2 unknown (the run failed, or the history proves 
 /// How long a run may take to remove its nodes after a signal.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The options whose values the seed of a swarm test chooses, and those that start no such test.
+const NOT_WITH_SWARM: [&str; 7] = [
+    "nodes", "rate", "clients", "shards", "bugs", "check", "list",
+];
 /// The environment variable that selects an injected bug.
 const BUG_VARIABLE: &str = "KVORUM_BUG";
 
@@ -444,6 +452,9 @@ fn plan(
     };
     if args.swarm {
         swarm::vary(&mut run);
+    }
+    if args.sparse {
+        swarm::use_sparse_keys(&mut run.parameters);
     }
 
     let missing = run.missing();

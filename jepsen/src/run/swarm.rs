@@ -45,6 +45,13 @@ pub fn vary(run: &mut TestRun) {
     }
 }
 
+/// Replaces the keys that the seed has chosen. A workload for which it chooses none keeps its usual keys.
+pub fn use_sparse_keys(parameters: &mut Parameters) {
+    if parameters.key_spread != KeySpread::Usual {
+        parameters.key_spread = KeySpread::Sparse;
+    }
+}
+
 /// Chooses the keys, the shards, the number of clients, and a rate of at most `max_rate` requests per second.
 pub fn choose_heavy_load(parameters: &mut Parameters, max_rate: u32, rng: &mut SmallRng) {
     let load = HeavyLoad::random(parameters.workload, rng);
@@ -164,6 +171,23 @@ mod tests {
             covered.extend(run.parameters.nemeses);
         }
         assert_eq!(covered, Nemesis::ALL.into());
+    }
+
+    #[test]
+    fn sparse_keys_replace_only_those_that_the_seed_has_chosen() {
+        use WorkloadKind::{Append, Counter, Locking, LongFork, Monotonic, Register, WriteSkew};
+
+        for seed in 0..100 {
+            let mut parameters = varied(seed, 60).parameters;
+            use_sparse_keys(&mut parameters);
+            let expected = match parameters.workload {
+                Register | Counter | Append | Locking | LongFork | WriteSkew | Monotonic => {
+                    KeySpread::Sparse
+                }
+                _ => KeySpread::Usual,
+            };
+            assert_eq!(parameters.key_spread, expected, "seed {seed}");
+        }
     }
 
     #[test]

@@ -23,6 +23,8 @@ pub enum KeySpread {
     Usual,
     /// 16 times the usual keys, so that many clients can work at the same time.
     Wide,
+    /// 1,024 times the usual keys. Few transactions conflict, so the cluster commits as many as it can.
+    Sparse,
 }
 
 /// Where a run stores its keys, and how many it uses at a time. The default is the whole key space, for a cluster that belongs to the run.
@@ -65,6 +67,7 @@ impl KeySpace {
             KeySpread::Hot => usual.div_ceil(4),
             KeySpread::Usual => usual,
             KeySpread::Wide => usual * 16,
+            KeySpread::Sparse => usual * 1024,
         }
     }
 

@@ -448,7 +448,12 @@ mod tests {
 
     use super::*;
 
-    const SPREADS: [KeySpread; 3] = [KeySpread::Hot, KeySpread::Usual, KeySpread::Wide];
+    const SPREADS: [KeySpread; 4] = [
+        KeySpread::Hot,
+        KeySpread::Usual,
+        KeySpread::Wide,
+        KeySpread::Sparse,
+    ];
 
     #[test]
     fn workload_names_are_parsed() {
@@ -500,17 +505,19 @@ mod tests {
         for kind in [
             Register, Counter, Append, Locking, LongFork, WriteSkew, Monotonic,
         ] {
-            let count_keys = |spread| {
+            let count_keys = |spread, requests| {
                 let workload = kind.make_in(KeySpace::with_spread(spread));
                 let mut rng = SmallRng::seed_from_u64(3);
-                let used = (0..12).flat_map(|_| keys(&workload.next(&mut rng)));
+                let used = (0..requests).flat_map(|_| keys(&workload.next(&mut rng)));
                 used.collect::<HashSet<_>>().len()
             };
-            let [hot, usual, wide] = SPREADS.map(count_keys);
+            let [hot, usual, wide, _] = SPREADS.map(|spread| count_keys(spread, 12));
             assert!(
                 hot < usual && usual < wide,
                 "{kind}: {hot}, {usual}, {wide}"
             );
+            let [.., wide, sparse] = SPREADS.map(|spread| count_keys(spread, 1000));
+            assert!(2 * wide < sparse, "{kind}: {wide}, {sparse}");
         }
     }
 

@@ -11,7 +11,7 @@ from record import Json
 PAGE = "docs/reference/evidence.md"
 # The workloads whose operations are transactions over several keys.
 TRANSACTION_WORKLOADS = ["append", "bank", "locking", "write-skew"]
-KEY_SPREADS = {"hot": "hot", "wide": "spread", "usual": "usual"}
+KEY_SPREADS = {"hot": "hot", "wide": "spread", "sparse": "sparse", "usual": "usual"}
 
 
 def bug_effects() -> dict[str, str]:

@@ -155,7 +155,7 @@ def gaps(name, runs, directory):
             yield f"{MIN_WORKLOAD_SECONDS - seconds} of {MIN_WORKLOAD_SECONDS} seconds"
     if name == "swarm":
         covered = {(run["workload"], evidence.keys(run)) for run in runs if run["result"] == "valid"}
-        needed = set(itertools.product(evidence.TRANSACTION_WORKLOADS, ["hot", "spread"])) - {("bank", "spread")}
+        needed = set(itertools.product(evidence.TRANSACTION_WORKLOADS, ["hot", "spread", "sparse"])) - {("bank", "spread"), ("bank", "sparse")}
         yield from (f"{workload} with {keys} keys (raise --operations)" for workload, keys in sorted(needed - covered))
     if name in MIN_OPERATIONS and (missing := missing_operations(name, directory, MIN_OPERATIONS[name])):
         yield f"{missing:,} of {MIN_OPERATIONS[name]:,} operations (the same command continues)"
@@ -179,7 +179,7 @@ def failures(name, part, stores):
 def report(name, directory, stores):
     collect = {"workloads": workloads, "swarm": workloads, "bugs": bugs, "simulation": simulation, "simulated-bugs": simulated_bugs}
     origin = load(directory / "origin.json")
-    part = {"sha256": origin["sha256"]} | collect[name](directory)
+    part = {field: origin[field] for field in ["sha256", "harness_commit"]} | collect[name](directory)
     print(evidence.PARTS[name](part))
 
     if stores:
