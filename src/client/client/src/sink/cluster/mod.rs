@@ -26,7 +26,8 @@ use leases::{LeaseTimes, LeasedKeys};
 use record::{Authorship, SinkRecord};
 use txn::{Events, TargetTxn, of_target};
 
-/// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions.
+/// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions,
+/// except that a key which expires soon can be deleted ahead of its transaction.
 ///
 /// The copy of a key with a lease expires shortly after that lease, and the sink extends it while the lease is renewed.
 /// The sink stops if others write keys in its ranges. The checkpoint is in the key `kvorum-sink/NAME` of that cluster.
