@@ -142,9 +142,10 @@ def readme() -> str:
     sentences = []
     if swarm := parts.get("swarm"):
         workloads = series(f"`{workload}`" for workload in TRANSACTION_WORKLOADS)
+        sparse = transactions([run for run in swarm["runs"] if keys(run) == "sparse"])
         sentences.append(
             f"Runs under heavy loads and faults checked {transactions(swarm['runs']):,} transactions of the workloads "
-            f"{workloads}: {run_verdicts(swarm['runs'])}."
+            f"{workloads}, {sparse:,} of them with few conflicts: {run_verdicts(swarm['runs'])}."
         )
     if part := parts.get("workloads"):
         runs = part["runs"]
