@@ -145,7 +145,7 @@ def readme() -> str:
         sparse = transactions([run for run in swarm["runs"] if keys(run) == "sparse"])
         sentences.append(
             f"Runs under heavy loads and faults checked {transactions(swarm['runs']):,} transactions of the workloads "
-            f"{workloads}, {sparse:,} of them with few conflicts: {run_verdicts(swarm['runs'])}."
+            f"{workloads}, {sparse:,} of them with thousands of keys in use: {run_verdicts(swarm['runs'])}."
         )
     if part := parts.get("workloads"):
         runs = part["runs"]
