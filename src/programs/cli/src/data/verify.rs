@@ -4,10 +4,11 @@
 //! missed a write. If several records have the same key, only the last one is compared, because an import
 //! overwrites the others.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -18,9 +19,9 @@ use kvorum_command::exit::{CliError, Exit};
 use kvorum_command::objects::{ObjectExt, fields};
 use kvorum_command::output::{self, Text, cells};
 use kvorum_protocol::convert;
-use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row};
+use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row, Shard};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, Expiry, KeyRange, Result};
+use kvorum_types::{Error, Expiry, Result};
 
 /// The maximum number of wrong records that are listed for each replica.
 const MAX_EXAMPLES: usize = 10;
@@ -71,20 +72,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
     let mut list = Vec::new();
     let mut bad = 0;
-    for placement in &map.shards {
-        let Some(shard) = &placement.shard else {
-            continue;
-        };
-        if !holds_user_keys(shard) {
-            continue;
-        }
-        let range = KeyRange::new(shard.start.clone(), shard.end.clone());
-        let expected_count = expected
-            .keys()
-            .filter(|key| range.contains(&keyspace::user_key(key)))
-            .count() as u64;
-        for node in &shard.replicas {
-            let diff = compare(context, &map, *node, shard.id, &expected).await?;
+    for (shard, expected_count) in shards_with_records(&map, &expected)? {
+        let nodes = shard.replicas.iter();
+        let comparisons = nodes.map(|node| compare(context, &map, *node, shard.id, &expected));
+        for (node, diff) in shard.replicas.iter().zip(try_join_all(comparisons).await?) {
             let missing = expected_count.saturating_sub(diff.present + diff.wrong);
             bad += diff.wrong + missing;
             table.add_row(cells![
@@ -128,11 +119,28 @@ fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64
     Ok((expected, bad_lines))
 }
 
-fn holds_user_keys(shard: &kvorum_protocol::v1::Shard) -> bool {
-    shard
-        .end
-        .as_deref()
-        .is_none_or(|end| end > &[keyspace::USER][..])
+/// Returns the shards to which records belong, in the order of their keys, each with the number of its records.
+fn shards_with_records<'m>(
+    map: &'m GetMapReply,
+    expected: &ExpectedRecords,
+) -> Result<Vec<(&'m Shard, u64)>> {
+    let shards = map.shards.iter().filter_map(|one| one.shard.as_ref());
+    let mut by_start: BTreeMap<Bytes, (&Shard, u64)> = shards
+        .map(|shard| (shard.start.clone(), (shard, 0)))
+        .collect();
+    for key in expected.keys() {
+        let mut candidates = by_start.range_mut(..=keyspace::user_key(key));
+        let Some((_, (_, count))) = candidates.next_back() else {
+            return Err(Error::unavailable(
+                "the cluster map lacks the first shard, so nothing was compared: try again",
+            ));
+        };
+        *count += 1;
+    }
+    Ok(by_start
+        .into_values()
+        .filter(|(_, count)| *count > 0)
+        .collect())
 }
 
 async fn compare(
@@ -195,6 +203,23 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords, he
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_shards_with_records_are_read() {
+        let mut map = GetMapReply::default();
+        for (id, start) in [(3, "t"), (0, ""), (1, "b"), (2, "m")] {
+            map.shards.push_mut(Default::default()).shard = Some(Shard {
+                id,
+                start: keyspace::user_key(start.as_bytes()),
+                ..Shard::default()
+            });
+        }
+        let expected = ["b", "lz", "z"].map(|key| (Bytes::from(key), (0, Expiry::Never)));
+
+        let shards = shards_with_records(&map, &expected.into()).unwrap();
+        let counts = shards.iter().map(|(shard, count)| (shard.id, *count));
+        assert_eq!(counts.collect::<Vec<_>>(), [(1, 2), (3, 1)]);
+    }
 
     #[test]
     fn example_keys_can_be_hexadecimal() {
