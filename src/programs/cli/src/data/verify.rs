@@ -4,7 +4,7 @@
 //! missed a write. If several records have the same key, only the last one is compared, because an import
 //! overwrites the others.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use kvorum_command::objects::{ObjectExt, fields};
 use kvorum_command::output::{self, Text, cells};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{GetMapReply, ReplicaScanRequest, Row, Shard};
-use kvorum_types::codec::keyspace;
+use kvorum_routing::router::ShardRouter;
 use kvorum_types::{Error, Expiry, Result};
 
 /// The maximum number of wrong records that are listed for each replica.
@@ -119,27 +119,23 @@ fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64
     Ok((expected, bad_lines))
 }
 
-/// Returns the shards to which records belong, in the order of their keys, each with the number of its records.
+/// Returns the shards to which records belong, each with the number of its records.
 fn shards_with_records<'m>(
     map: &'m GetMapReply,
     expected: &ExpectedRecords,
 ) -> Result<Vec<(&'m Shard, u64)>> {
-    let shards = map.shards.iter().filter_map(|one| one.shard.as_ref());
-    let mut by_start: BTreeMap<Bytes, (&Shard, u64)> = shards
-        .map(|shard| (shard.start.clone(), (shard, 0)))
-        .collect();
+    let router = ShardRouter::from_map(map, &ShardRouter::default())?;
+    let mut counts: HashMap<u64, u64> = HashMap::new();
     for key in expected.keys() {
-        let mut candidates = by_start.range_mut(..=keyspace::user_key(key));
-        let Some((_, (_, count))) = candidates.next_back() else {
-            return Err(Error::unavailable(
-                "the cluster map lacks the first shard, so nothing was compared: try again",
-            ));
-        };
-        *count += 1;
+        let (shard, _) = router.shard_of(key).ok_or_else(|| {
+            Error::unavailable("the cluster map lacks a shard, so nothing was compared: try again")
+        })?;
+        *counts.entry(shard.0).or_default() += 1;
     }
-    Ok(by_start
-        .into_values()
-        .filter(|(_, count)| *count > 0)
+
+    let shards = map.shards.iter().filter_map(|one| one.shard.as_ref());
+    Ok(shards
+        .filter_map(|shard| Some((shard, *counts.get(&shard.id)?)))
         .collect())
 }
 
@@ -203,14 +199,17 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords, he
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_types::codec::keyspace;
 
     #[test]
     fn only_the_shards_with_records_are_read() {
         let mut map = GetMapReply::default();
-        for (id, start) in [(3, "t"), (0, ""), (1, "b"), (2, "m")] {
+        for (id, start, end) in [(0, "", "b"), (1, "b", "m"), (2, "m", "t"), (3, "t", "~")] {
             map.shards.push_mut(Default::default()).shard = Some(Shard {
                 id,
                 start: keyspace::user_key(start.as_bytes()),
+                end: Some(keyspace::user_key(end.as_bytes())),
+                replicas: vec![1],
                 ..Shard::default()
             });
         }
@@ -219,6 +218,9 @@ mod tests {
         let shards = shards_with_records(&map, &expected.into()).unwrap();
         let counts = shards.iter().map(|(shard, count)| (shard.id, *count));
         assert_eq!(counts.collect::<Vec<_>>(), [(1, 2), (3, 1)]);
+
+        let outside = ExpectedRecords::from([("~".into(), (0, Expiry::Never))]);
+        assert!(shards_with_records(&map, &outside).is_err());
     }
 
     #[test]
