@@ -7,7 +7,6 @@ import json
 import os
 import random
 import signal
-import socket
 import sys
 import tarfile
 import tempfile
@@ -19,7 +18,7 @@ from pathlib import Path
 
 import kvorum
 from fixture import archived, earlier_clock
-from node import TIMEOUT_S, Node, expect, wait_until
+from node import TIMEOUT_S, Node, expect, reserve_address, wait_until
 
 NAMES = ["node-1", "node-2", "node-3"]
 SHARDS = ["a", "m", "t"]
@@ -30,12 +29,11 @@ TRANSFERS_BEFORE_KILL = 300
 def start(nodes):
     """Starts the nodes at new addresses, and returns these."""
     with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in nodes]
-        addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-    endpoints = ",".join(addresses)
-    for node, address in zip(nodes, addresses, strict=True):
-        node.start(f"--join {endpoints}", listen=address)
-        node.environment["KVORUM_ENDPOINTS"] = endpoints
+        addresses = [reserve_address(stack) for _ in nodes]
+        endpoints = ",".join(addresses)
+        for node, address in zip(nodes, addresses, strict=True):
+            node.start(f"--join {endpoints}", listen=address)
+            node.environment["KVORUM_ENDPOINTS"] = endpoints
     return endpoints
 
 

@@ -1,11 +1,15 @@
 """A single node with its files in the current directory, and the commands that call it."""
 
+import errno
 import json
+import random
 import re
 import shlex
+import socket
 import subprocess
 import time
 import urllib.request
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,6 +19,8 @@ DAY_S = 24 * 60 * 60
 WRITTEN_AT = datetime(2025, 2, 1, tzinfo=UTC)
 # The lifetime of the data that must not expire.
 FOREVER_S = 60 * 365 * DAY_S
+# Linux assigns only higher ports to connections, and to servers that ask for any port.
+PORTS = range(10_000, 30_000)
 
 
 def expect(actual, expected):
@@ -26,6 +32,22 @@ def wait_until(what, check):
     while not check():
         assert time.monotonic() < give_up_at, f"timed out while waiting until {what}"
         time.sleep(0.05)
+
+
+def reserve_address(stack):
+    """Returns a free address for a node. As in kvorum-launcher, its UDP port is a lock, held until the stack closes."""
+    for port in random.sample(PORTS, 100):
+        with ExitStack() as attempt:
+            try:
+                attempt.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
+                socket.create_server(("127.0.0.1", port)).close()
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                stack.push(attempt.pop_all())
+                return f"127.0.0.1:{port}"
+    raise OSError("can't find a free port on 127.0.0.1")
 
 
 class Node:

@@ -4,13 +4,12 @@ Usage: verify.py OLD_PROGRAM NEW_PROGRAM RESULTS
 """
 
 import re
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from node import TIMEOUT_S, expect
+from node import TIMEOUT_S, expect, reserve_address
 
 GREETING = re.compile(r"greeting-\d+-\d+")
 DENIED = 7
@@ -23,12 +22,6 @@ def run(*words, refusal=None):
     if refusal:
         print(f"refused as expected: {done.stderr.strip()}")
     return done.stdout
-
-
-def free_addresses(count):
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets]
 
 
 def serve(stack, program, data, address, *options):
@@ -54,9 +47,9 @@ def main(old, new, results):
     run(old, "serve", "--data", directories[0], "--listen", "127.0.0.1:0", "--http", "none", refusal="has version")
     assert read_files(directories[0]) == files, "the old program has changed the directory"
 
-    spare, *addresses = free_addresses(len(logs) + 1)
-    cluster, backups = ",".join(addresses), results / "backups"
     with ExitStack() as stack:
+        spare, *addresses = [reserve_address(stack) for _ in range(len(logs) + 1)]
+        cluster, backups = ",".join(addresses), results / "backups"
         # After this restart, greetings from the earlier logs can only come from the disks.
         for directory, address in zip(directories, addresses):
             serve(stack, new, directory, address, "--join", cluster)
