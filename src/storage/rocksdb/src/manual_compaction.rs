@@ -188,12 +188,22 @@ mod tests {
 
     /// Opens a database with 24 files of 1 MiB.
     fn filled(dir: &tempfile::TempDir) -> Database {
+        let database = open(dir);
+        add_files(&database, 24);
+        database
+    }
+
+    fn open(dir: &tempfile::TempDir) -> Database {
         let options = RocksOptions {
             file_bytes: MIB,
             ..RocksOptions::default()
         };
-        let database = Database::open(dir.path(), &options).expect("opens");
-        for file in 0..24_u8 {
+        Database::open(dir.path(), &options).expect("opens")
+    }
+
+    /// Adds files of 1 MiB. The keys of each begin with its number.
+    fn add_files(database: &Database, count: u8) {
+        for file in 0..count {
             let mut batch = rocksdb::WriteBatch::default();
             for row in 0..=255 {
                 let table = database.table(TABLE).expect("exists");
@@ -202,7 +212,35 @@ mod tests {
             database.write(batch).expect("writes");
             database.flush().expect("flushes");
         }
-        database
+    }
+
+    /// RocksDB adds all files to a compaction that overlap the same file in the next level, up to a limit.
+    #[test]
+    fn a_file_that_spans_many_others_does_not_pull_them_into_one_compaction() {
+        for files in [9, 13, 15, 24] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let database = open(&dir);
+            let table = database.table(TABLE).expect("exists");
+            let options = CompactOptions::default();
+            let manual = [("disable_auto_compactions", "true")];
+            database.db.set_options_cf(table, &manual).expect("set");
+
+            let mut batch = rocksdb::WriteBatch::default();
+            batch.put_cf(table, [0], []);
+            batch.put_cf(table, [255], []);
+            database.write(batch).expect("writes");
+            database.flush().expect("flushes");
+            let spanning = database.compact_part(table, &KeyRange::all(), &options);
+            spanning.expect("compacts");
+            add_files(&database, files);
+
+            let _scan = database.db.raw_iterator_cf(table);
+            let one_file = KeyRange::new(Bytes::from_static(&[5]), Some(Bytes::from_static(&[6])));
+            let compacted = database.compact_part(table, &one_file, &options);
+            compacted.expect("compacts");
+            let replaced_mib = database.replaced_bytes() / MIB;
+            assert!((1..12).contains(&replaced_mib), "{replaced_mib} of {files}");
+        }
     }
 
     #[test]

@@ -57,8 +57,10 @@ fn base_options(family: Family) -> Options {
     // numbers (see docs/decisions/storage/rocksdb.md). Rows that arrive in key order would all be written once
     // more: those of the shard history, of imports, and of restores. This option delays such rewrites by thirty days.
     const DELAYED_REWRITES: &str = "bottommost_file_compaction_delay=2592000";
+    // Older versions add any number of files to a compaction if they overlap the same file in the next level.
+    const LIMITED_INPUTS: &str = "ignore_max_compaction_bytes_for_input=false";
 
-    let mut options = Options::default();
+    let mut options = with_optional_setting(Options::default(), LIMITED_INPUTS);
     if family == Family::Current {
         options = with_optional_setting(options, FILES_BY_KEYSPACE);
     }
@@ -68,7 +70,7 @@ fn base_options(family: Family) -> Options {
     options
 }
 
-/// Adds a setting that only saves work, unless this RocksDB lacks it. For example, RocksDB 7.8 doesn't have the delay.
+/// Adds a setting, unless this RocksDB lacks it. For example, RocksDB 7.8 doesn't have the delay.
 fn with_optional_setting(mut options: Options, setting: &str) -> Options {
     options.get_options_from_string(setting).unwrap_or(options)
 }
@@ -231,8 +233,8 @@ impl RocksOptions {
         options.set_max_bytes_for_level_base(first_level_bytes);
         options.set_max_bytes_for_level_multiplier(6.0);
         options.set_level_zero_file_num_compaction_trigger(self.level_zero_files());
-        // A node keeps the space for twelve files. RocksDB checks this limit only between files, and so exceeds it.
-        options.set_max_compaction_bytes(8 * self.file_bytes);
+        // A node keeps the space for twelve files. RocksDB adds files to a compaction up to twice this limit.
+        options.set_max_compaction_bytes(6 * self.file_bytes);
     }
 
     /// The number of flushes after which level 0 is compacted. Together with the first level, they must not exceed the
