@@ -17,6 +17,9 @@ mod table;
 
 mod state;
 
+mod deadlines;
+mod ready_tasks;
+
 mod describe;
 mod priority;
 mod rows;
@@ -56,12 +59,12 @@ pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
 pub use nexus::{describe_operation, listed_operation};
 pub use priority::TaskFairness;
+pub use ready_tasks::{DEFAULT_PRIORITY_KEY, DispatchableTask};
 pub use rebuild::{ImportProgress, ResetSource, RunImport, reset_run_id};
 pub use requests::run_id_in;
 pub use rows::{ClosedRun, WorkflowChange, head_keys};
 pub use state::{
-    DEFAULT_PRIORITY_KEY, DispatchableTask, MessageKey, OutboxMessage, UpdateProgress, Workflow,
-    WorkflowHead, WorkflowRun, WorkflowTaskId,
+    MessageKey, OutboxMessage, UpdateProgress, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId,
 };
 pub use transition::WorkflowTransition;
 pub use updates::{abandoned_update, update_id};

@@ -1,4 +1,4 @@
-//! The stored state of a workflow, and what follows from it: which tasks are ready, and when the next timeout is due.
+//! The stored state of a workflow.
 //!
 //! The state consists of the *head*, which contains the latest run, and of maps with a row for each pending activity,
 //! timer, child and so on. A map with the key `()` has at most one entry.
@@ -14,7 +14,7 @@ use super::table::{StoredMap, TrackedMap};
 use crate::api::common::{
     Memo, Payloads, Priority, RetryPolicy, SearchAttributes, WorkflowExecution,
 };
-use crate::api::enums::{TimeoutType, WorkflowExecutionStatus};
+use crate::api::enums::WorkflowExecutionStatus;
 use crate::api::failure::Failure;
 use crate::api::history::{
     HistoryEvent, WorkflowExecutionSignaledEventAttributes,
@@ -30,9 +30,6 @@ use crate::limits::WorkflowLimits;
 use crate::namespace::Namespace;
 use crate::nexus::operation::{AttachedCallback, NexusMessage, NexusPhase, PendingOperation};
 use crate::proto::Proto;
-use crate::time::earlier;
-
-pub const DEFAULT_PRIORITY_KEY: u8 = 3;
 
 /// The state of a workflow id. The default is the state of an id that is not in use.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -360,19 +357,6 @@ pub enum WorkflowTaskId {
     Query(u128),
 }
 
-/// A task that waits for a worker.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DispatchableTask<'w> {
-    /// The namespace of the queue. For a Nexus request, it may not be that of the workflow.
-    pub namespace: &'w str,
-    pub queue: &'w str,
-    /// The queue to prefer while its worker is polling.
-    pub sticky_queue: Option<&'w str>,
-    /// From 1 to 5. Tasks with a lower key are dispatched first.
-    pub priority_key: u8,
-    pub ready_ms: u64,
-}
-
 impl ParentRun {
     pub fn execution(&self) -> Option<WorkflowExecution> {
         execution(&self.workflow_id, &self.run_id)
@@ -407,58 +391,6 @@ impl WorkflowRun {
             .as_ref()
             .is_some_and(|task| task.started.is_some())
     }
-
-    /// Returns when the run times out: by its own timeout or by that of its chain, whichever is earlier.
-    pub(super) fn run_expires_ms(&self) -> Option<u64> {
-        let own_ms = match self.run_timeout_ms {
-            None | Some(0) => None,
-            Some(timeout_ms) => Some(self.execution_ms + timeout_ms),
-        };
-        earlier(own_ms, self.expires_ms)
-    }
-
-    /// Returns the timeout of a workflow task. If a task fails repeatedly, SDKs stop reporting the failure, and let the
-    /// task time out. So the timeout is also the pause between attempts. As a backoff, the fourth attempt gets 5 s
-    /// more, and this addition doubles with each attempt, up to 10 minutes.
-    pub(super) fn attempt_timeout_ms(&self, attempt: i32) -> u64 {
-        let backoff_ms: u64 = if attempt < 4 {
-            0
-        } else {
-            5_000 << (attempt - 4).min(7)
-        };
-        self.task_timeout_ms + backoff_ms.min(600_000)
-    }
-
-    /// Returns when the pending workflow task times out.
-    pub(super) fn task_due_ms(&self) -> Option<u64> {
-        let task = self.task.as_ref()?;
-        match &task.started {
-            Some(started) => Some(started.at_ms + self.attempt_timeout_ms(task.attempt)),
-            None => task
-                .sticky
-                .as_ref()
-                .map(|sticky| task.scheduled_ms + sticky.timeout_ms),
-        }
-    }
-}
-
-/// One of the timeouts of an activity.
-#[derive(Clone, Copy)]
-struct ActivityTimeout {
-    kind: TimeoutType,
-    from_ms: u64,
-    /// 0 if the activity doesn't have this timeout.
-    length_ms: u64,
-}
-
-impl ActivityTimeout {
-    /// Returns the timeout that expires first.
-    fn first_of(timeouts: &[Self]) -> Option<Self> {
-        let active = timeouts.iter().filter(|timeout| timeout.length_ms > 0);
-        active
-            .min_by_key(|timeout| timeout.from_ms + timeout.length_ms)
-            .copied()
-    }
 }
 
 impl PendingActivity {
@@ -469,63 +401,6 @@ impl PendingActivity {
         } else {
             None
         }
-    }
-
-    pub fn expires_ms(&self) -> Option<u64> {
-        if self.schedule_to_close_ms == 0 {
-            return None;
-        }
-        Some(self.scheduled_ms + self.schedule_to_close_ms)
-    }
-
-    /// Returns when the earliest timeout of the current attempt expires, and its type. Within one millisecond, the
-    /// timeout that began first expires first.
-    pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
-        // Temporal needs about a second to notice a shorter timeout. Activities that succeed there must not fail here.
-        const MIN_TIMEOUT_MS: u64 = 1_000;
-        let total = ActivityTimeout {
-            kind: TimeoutType::ScheduleToClose,
-            from_ms: self.scheduled_ms,
-            length_ms: self.schedule_to_close_ms,
-        };
-        let waiting = ActivityTimeout {
-            kind: TimeoutType::ScheduleToStart,
-            from_ms: self.ready_ms,
-            length_ms: self.schedule_to_start_ms,
-        };
-
-        // Of timeouts that expire at the same time, the first in the list wins, so the lists are ordered by when the
-        // timeouts began. The first attempt begins to wait together with the total timeout, and then reports
-        // `ScheduleToStart`. A paused activity doesn't wait for a worker, so only its total timeout runs.
-        let first = match self.phase {
-            ActivityPhase::Running(started_ms) => {
-                let attempt = ActivityTimeout {
-                    kind: TimeoutType::StartToClose,
-                    from_ms: started_ms,
-                    length_ms: self.start_to_close_ms,
-                };
-                let heartbeat = ActivityTimeout {
-                    kind: TimeoutType::Heartbeat,
-                    from_ms: started_ms.max(self.heartbeat_ms),
-                    length_ms: self.heartbeat_timeout_ms,
-                };
-                ActivityTimeout::first_of(&[total, attempt, heartbeat])?
-            }
-            _ if self.is_paused => ActivityTimeout::first_of(&[total])?,
-            _ if self.attempt == 1 => ActivityTimeout::first_of(&[waiting, total])?,
-            _ => ActivityTimeout::first_of(&[total, waiting])?,
-        };
-        let due_ms = first.from_ms + first.length_ms.max(MIN_TIMEOUT_MS);
-        Some((due_ms, first.kind))
-    }
-
-    /// Returns when the activity times out or its backoff ends, whichever is earlier.
-    pub fn due_ms(&self) -> Option<u64> {
-        let timeout_ms = self.timeout().map(|(due_ms, _)| due_ms);
-        if self.phase == ActivityPhase::BackingOff && !self.is_paused {
-            return earlier(timeout_ms, Some(self.ready_ms));
-        }
-        timeout_ms
     }
 }
 
@@ -628,99 +503,5 @@ impl Workflow {
 
     pub fn update(&self, id: &str) -> Option<&UpdateProgress> {
         self.updates.get(id)
-    }
-
-    /// Returns all tasks that may be ready.
-    pub fn task_ids(&self) -> impl Iterator<Item = WorkflowTaskId> {
-        [WorkflowTaskId::Workflow]
-            .into_iter()
-            .chain(
-                self.activities
-                    .keys()
-                    .copied()
-                    .map(WorkflowTaskId::Activity),
-            )
-            .chain(self.operations.keys().copied().map(WorkflowTaskId::Nexus))
-    }
-
-    /// Returns where a task waits for a worker, or `None` if it isn't ready.
-    pub fn ready(&self, task: WorkflowTaskId) -> Option<DispatchableTask<'_>> {
-        if self.is_held() {
-            return None;
-        }
-        let run = self.run();
-
-        // A task inherits the priority of its run, unless it has its own.
-        let key_of = |priority: &Option<Proto<Priority>>| {
-            let key = priority.as_ref()?.priority_key;
-            (key > 0).then_some(key.min(5) as u8)
-        };
-        let run_priority_key = key_of(&run.priority).unwrap_or(DEFAULT_PRIORITY_KEY);
-
-        match task {
-            WorkflowTaskId::Workflow => {
-                let task = run.task.as_ref()?;
-                if task.started.is_some() {
-                    return None;
-                }
-                Some(DispatchableTask {
-                    namespace: &self.name.namespace,
-                    queue: &run.queue,
-                    sticky_queue: task.sticky.as_ref().map(|sticky| &*sticky.name),
-                    priority_key: run_priority_key,
-                    ready_ms: task.scheduled_ms,
-                })
-            }
-            WorkflowTaskId::Activity(id) => {
-                let activity = self.activities.get(&id)?;
-                if run.is_paused() || activity.phase != ActivityPhase::Ready {
-                    return None;
-                }
-                Some(DispatchableTask {
-                    namespace: &self.name.namespace,
-                    queue: &activity.queue,
-                    sticky_queue: None,
-                    priority_key: key_of(&activity.priority).unwrap_or(run_priority_key),
-                    ready_ms: activity.ready_ms,
-                })
-            }
-            WorkflowTaskId::Nexus(id) => {
-                let operation = self.operations.get(&id)?;
-                if operation.phase != NexusPhase::Ready {
-                    return None;
-                }
-                Some(DispatchableTask {
-                    namespace: &operation.target.namespace,
-                    queue: &operation.target.queue,
-                    sticky_queue: None,
-                    priority_key: run_priority_key,
-                    ready_ms: operation.phase_ms,
-                })
-            }
-            WorkflowTaskId::Query(_) => None,
-        }
-    }
-
-    /// Returns when the next timer fires, or the next timeout expires.
-    pub fn due_ms(&self) -> Option<u64> {
-        let run = self.run();
-        if self.is_held() || !run.is_running() {
-            return None;
-        }
-
-        let mut due_ms = earlier(run.run_expires_ms(), run.task_due_ms());
-        if run.is_delayed && !run.is_paused() {
-            due_ms = earlier(due_ms, Some(run.execution_ms));
-        }
-        for timer in self.timers.values() {
-            due_ms = earlier(due_ms, Some(timer.due_ms));
-        }
-        for operation in self.operations.values() {
-            due_ms = earlier(due_ms, operation.due_ms());
-        }
-        for activity in self.activities.values() {
-            due_ms = earlier(due_ms, activity.due_ms());
-        }
-        due_ms
     }
 }
