@@ -1,7 +1,7 @@
 //! Tests the command line without a cluster: help, invalid input, exit codes, and the format of errors.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::UdpSocket;
 use std::process::{Command, Output, Stdio};
 
 fn kvorum() -> Command {
@@ -29,15 +29,15 @@ fn rejected(arguments: &[&str]) -> String {
     errors
 }
 
-fn unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("an address").to_string()
+/// Returns an address at which nothing listens until the socket is dropped.
+fn unused_address() -> (String, UdpSocket) {
+    kvorum_launcher::reserve_address().expect("a free port")
 }
 
 #[test]
 #[cfg(feature = "etcd")]
 fn the_password_for_etcd_is_neither_shown_nor_sent_without_tls() {
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let errors = rejected(&["import", "--from-etcd", &address, "--etcd-user", "ada"]);
     assert!(errors.contains("only over TLS"), "{errors}");
     let errors = rejected(&["import", "--from-etcd", &format!("ada:hunter2@{address}")]);
@@ -190,7 +190,7 @@ fn scripts_are_checked_before_anything_is_sent() {
     assert!(script_error("get zz\n", &["--hex"]).contains("line 1: the key is not hexadecimal"));
     assert!(rejected(&["txn", "/no/such/file"]).contains("/no/such/file"));
     // The script comes from standard input. It can't be executed, because there is no node.
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let mut child = kvorum()
         .args(["--endpoints", &address, "--deadline", "200ms", "txn", "-"])
         .stdin(Stdio::piped())
@@ -215,7 +215,7 @@ fn scripts_are_checked_before_anything_is_sent() {
 
 #[test]
 fn a_consumer_in_a_pipe_needs_an_acknowledgement_mode() {
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let watch = ["--endpoints", &address, "watch", "--consumer", "mail"];
     let error = rejected(&watch);
     assert!(
@@ -244,7 +244,7 @@ fn configuration_files_are_checked() {
 
 #[test]
 fn a_missing_node_is_reported_as_unavailable() {
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let base = ["--endpoints", address.as_str(), "--deadline", "300ms"];
     for arguments in [
         &["get", "key"][..],
@@ -275,10 +275,11 @@ fn a_missing_node_is_reported_as_unavailable() {
 
 #[test]
 fn a_watched_status_prints_errors_as_json_until_the_pipe_is_closed() {
+    let (address, _reservation) = unused_address();
     let mut child = kvorum()
         .args([
             "--endpoints",
-            &unused_address(),
+            &address,
             "--deadline",
             "100ms",
             "--output",
@@ -307,7 +308,7 @@ fn usage_errors_are_json_if_requested() {
 
 #[test]
 fn errors_name_the_invalid_import_file() {
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let path = file.path().display().to_string();
     std::fs::write(file.path(), "name,code\na,b\n").expect("written");
@@ -354,7 +355,7 @@ fn a_closed_pipe_is_not_an_error() {
 
 #[test]
 fn values_are_read_from_standard_input() {
-    let address = unused_address();
+    let (address, _reservation) = unused_address();
     let mut child = kvorum()
         .args([
             "--endpoints",

@@ -88,11 +88,9 @@ async fn wait_until_serving(cluster: &SecureCluster) {
 async fn a_logout_ends_only_its_token_on_all_ports_of_all_nodes_and_for_good() {
     let mut cluster = SecureCluster::start_with(3, 1, &[WITH_ETCD, WITH_TEMPORAL]).await;
     cluster.create_user("ada", "write keys app/");
-    let (plain, kept, renewed) = tokio::join!(
-        log_in(&cluster, false),
-        log_in(&cluster, false),
-        log_in(&cluster, true)
-    );
+    // A node checks two passwords at a time. On a busy machine, it would ask a third login to retry.
+    let (plain, kept) = tokio::join!(log_in(&cluster, false), log_in(&cluster, false));
+    let renewed = log_in(&cluster, true).await;
     wait_until_serving(&cluster).await;
     assert_eq!(acceptance(&cluster, &plain).await, [true; 12]);
 
