@@ -63,7 +63,7 @@ enum Activity {
     Upgrading,
 }
 
-const NEWER_VERSION: (&str, &str) = ("KVORUM_MAX_CLUSTER_VERSION", "5");
+const NEWER_VERSION: (&str, &str) = ("KVORUM_MAX_CLUSTER_VERSION", "6");
 
 /// A stopped cluster. The directories `intact-N` have its data, and `older` has earlier files of the first node.
 struct Fixture {

@@ -1,11 +1,20 @@
 //! Opens and uses the data directories and backups of all cluster versions; see `tests/upgrade/README.md`.
 
+use std::ops::RangeInclusive;
+use std::path::Path;
 use std::process::Command;
 
 use kvorum_types::ClusterVersion;
 
 use crate::examples::output;
 use crate::support::{kvorum, share_machine};
+
+/// Returns the versions that must have fixtures. The newest one gets them when it is frozen.
+fn released_versions() -> RangeInclusive<u32> {
+    let newest = ClusterVersion::NEWEST.0;
+    let is_frozen = Path::new(&format!("tests/upgrade/frozen-{newest}.sha256")).exists();
+    ClusterVersion::FIRST.0..=if is_frozen { newest } else { newest - 1 }
+}
 
 /// Runs a Python program of `tests/upgrade` with one of the archives beside it.
 async fn run_program(program: &str, action: &str, archive: &str) {
@@ -30,7 +39,7 @@ async fn run_killed(action: &str, version: u32) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn the_killed_cluster_of_every_version_finishes_its_transactions() {
-    for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
+    for version in released_versions() {
         run_killed("open", version).await;
     }
 }
@@ -44,7 +53,7 @@ async fn the_backup_of_commit_ea700281_can_be_restored_and_used() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn the_data_directory_of_every_version_can_be_used() {
-    for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
+    for version in released_versions() {
         run("open", version).await;
     }
 }
@@ -52,7 +61,7 @@ async fn the_data_directory_of_every_version_can_be_used() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn the_backup_of_every_version_can_be_restored_and_used() {
-    for version in ClusterVersion::FIRST.0..=ClusterVersion::NEWEST.0 {
+    for version in released_versions() {
         run("restore", version).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade. With `--max-cluster-version 5`, a node with failpoints poses as the next release.
+//! Tests a rolling upgrade. With `--max-cluster-version 6`, a node with failpoints poses as the next release.
 
 mod fixtures;
 mod refusals;
@@ -8,9 +8,9 @@ use crate::support::{Cluster, Process, eventually};
 use crate::writers::Writers;
 
 const OLD: &[(&str, &str)] = &[];
-const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "5")];
+const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "6")];
 const TOO_OLD: &str =
-    "the cluster has version 5, but this node supports only cluster versions up to 4";
+    "the cluster has version 6, but this node supports only cluster versions up to 5";
 
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
@@ -23,7 +23,7 @@ async fn assert_old_version(cluster: &Cluster) {
         cluster.placement().await
     })
     .await;
-    assert_eq!(placement.cluster_version, 4);
+    assert_eq!(placement.cluster_version, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,7 +57,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 2, NEW).await;
     eventually("the cluster version rises", async || {
         match cluster.placement().await?.cluster_version {
-            5 => Ok(()),
+            6 => Ok(()),
             old => Err(format!("it is {old}")),
         }
     })
@@ -65,7 +65,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     writers.stop_and_check(&client).await;
 
     // Now an old release can't create a backup, open a data directory, or join.
-    let too_old = "has version 5, but this program supports only cluster versions up to 4";
+    let too_old = "has version 6, but this program supports only cluster versions up to 5";
     let location = cluster.dir.path().join("backups");
     let backup = command(
         &cluster.nodes[0],

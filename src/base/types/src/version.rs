@@ -33,7 +33,7 @@ impl ClusterVersion {
     /// The first version in which an index can have the commit timestamp as a field.
     pub const COMMIT_ORDER: Self = Self(4);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::COUNTER_BOUNDS;
+    pub const NEWEST: Self = Self(5);
 
     /// Converts a number that `sender` has sent.
     ///
