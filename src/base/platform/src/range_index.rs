@@ -1,4 +1,4 @@
-//! Finds the ranges that contain at least one of several keys.
+//! Finds the ranges that contain at least one of several keys, or that overlap another range.
 //!
 //! The index is an interval tree: a search tree by the start of the ranges, in which each node knows the greatest end
 //! below it. Random priorities keep it balanced (a treap).
@@ -77,6 +77,11 @@ impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
     /// Calls `on_match` for each range that contains a key.
     pub fn containing(&self, key: &Bytes, on_match: impl FnMut(Id)) {
         self.search(std::slice::from_ref(key), |key| key, on_match);
+    }
+
+    /// Calls `on_match` for each range that has a key in common with `range`.
+    pub fn overlapping(&self, range: &KeyRange, mut on_match: impl FnMut(Id)) {
+        overlapping(&self.root, range, &mut on_match);
     }
 }
 
@@ -173,6 +178,29 @@ fn search<Id: Copy, T>(
     1 + examined_left + examined_right
 }
 
+fn overlapping<Id: Copy>(tree: &IntervalTree<Id>, range: &KeyRange, on_match: &mut impl FnMut(Id)) {
+    let Some(node) = tree else {
+        return;
+    };
+    if node.max_end.as_ref().is_some_and(|end| *end <= range.start) {
+        return;
+    }
+    overlapping(&node.left, range, on_match);
+
+    // The ranges of the right subtree start at or after this node's start.
+    if range
+        .end
+        .as_ref()
+        .is_some_and(|end| *end <= node.range.start)
+    {
+        return;
+    }
+    if node.range.intersect(range).is_some() {
+        on_match(node.id);
+    }
+    overlapping(&node.right, range, on_match);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -203,6 +231,25 @@ mod tests {
                 }
             }
             index.search(&Vec::from_iter(keys), |key| key, |id| found.push(id));
+            found.sort_unstable();
+            prop_assert_eq!(found, expected);
+        }
+
+        #[test]
+        fn all_overlapping_ranges_are_found(
+            ranges in proptest::collection::vec((key(), proptest::option::of(key())), 0..20),
+            (start, end) in (key(), proptest::option::of(key())),
+        ) {
+            let wanted = KeyRange::new(start, end);
+            let mut index = RangeIndex::default();
+            let mut expected = Vec::new();
+            for (id, (start, end)) in ranges.into_iter().enumerate() {
+                let range = KeyRange::new(start, end);
+                index.insert(id, &range);
+                expected.extend(range.intersect(&wanted).map(|_| id));
+            }
+            let mut found = Vec::new();
+            index.overlapping(&wanted, |id| found.push(id));
             found.sort_unstable();
             prop_assert_eq!(found, expected);
         }

@@ -78,6 +78,7 @@ pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
 pub use page::{PageRequest, ScanPage, scan_page, scan_page_as, scan_short_page};
+pub use participant::lock_row::keys_changed_by_lock;
 pub use participant::status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status,
     unfinished_txns,

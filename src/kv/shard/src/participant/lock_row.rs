@@ -206,6 +206,30 @@ pub fn is_range_row(mut row: &[u8]) -> bool {
         && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
 }
 
+/// Returns the keys that the lock with this row key may change, or `None` if it only protects a read. Returns all keys
+/// if the row key is malformed.
+pub fn keys_changed_by_lock(mut row: &[u8]) -> Option<KeyRange> {
+    let Some(key) = ordered::take_bytes(&mut row) else {
+        return Some(KeyRange::all());
+    };
+    let end = match row.split_off_first() {
+        Some(&(READ_LOCK | RANGE_LOCK)) => return None,
+        Some(&WRITE_LOCK) => return Some(KeyRange::single(key)),
+        Some(&DELETION_LOCK) => ordered::take_id(&mut row).and_then(|_| decode_end(row)),
+        _ => None,
+    };
+    Some(end.map_or_else(KeyRange::all, |end| KeyRange::new(key, end)))
+}
+
+/// Decodes the rest of a row key after the transaction id. Returns `None` if it is malformed.
+fn decode_end(rest: &[u8]) -> Option<Option<Bytes>> {
+    match rest {
+        [UNBOUNDED] => Some(None),
+        [BOUNDED, end @ ..] => Some(Some(Bytes::copy_from_slice(end))),
+        _ => None,
+    }
+}
+
 /// Decodes a lock from the key and the value of its row.
 pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
@@ -232,11 +256,7 @@ pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     if kind != WRITE_LOCK && ordered::take_id(&mut input) != Some(txn) {
         return Err(malformed());
     }
-    let end = || match input {
-        [UNBOUNDED] => Ok(None),
-        [BOUNDED, end @ ..] => Ok(Some(Bytes::copy_from_slice(end))),
-        _ => Err(malformed()),
-    };
+    let end = || decode_end(input).ok_or_else(malformed);
     let kind = match kind {
         WRITE_LOCK => LockKind::Write {
             value: staged,

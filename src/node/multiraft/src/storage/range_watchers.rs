@@ -1,4 +1,6 @@
-//! Tells the requests that wait for changes when an entry *touches* their keys: when it changes or locks one of them.
+//! Tells the requests that wait for changes when an entry *touches* their keys: when it changes one of them, or
+//! locks it for a change. A lock counts because its transaction may later commit below the closed timestamp. The lock of a
+//! range deletion touches every key of its range.
 //!
 //! The cost of an entry depends on its keys and on the watches that it touches, and hardly on the number of other watches.
 //!
@@ -8,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
@@ -16,7 +17,7 @@ use super::records::AppliedRecord;
 use kvorum_platform::RangeIndex;
 use kvorum_rows::engine::{Family, WriteBatch};
 use kvorum_rows::shard_history;
-use kvorum_types::codec::ordered;
+use kvorum_shard::keys_changed_by_lock;
 use kvorum_types::{KeyRange, Timestamp};
 
 /// Set to the closed timestamp of the state before the touch.
@@ -69,9 +70,9 @@ impl RangeWatchers {
     pub(super) fn report(&self, batch: &WriteBatch, before: &AppliedRecord, after: &AppliedRecord) {
         let old = &before.state;
         let new = &after.state;
-        let affects_all_keys = old.descriptor.range != new.descriptor.range
-            || old.history_start != new.history_start
-            || old.counts.deletion_locks != new.counts.deletion_locks;
+        // The range itself is not enough: a split and a merge in one batch restore it, with the other shard's changes.
+        let affects_all_keys =
+            old.descriptor.epoch != new.descriptor.epoch || old.history_start != new.history_start;
         if affects_all_keys {
             return self.report_all(before, after);
         }
@@ -85,12 +86,13 @@ impl RangeWatchers {
             }
             watches.touch_key(key, old.closed);
         }
-        for (mut row, _) in batch.puts(Family::Lock) {
+        for (row, _) in batch.puts(Family::Lock) {
             if watches.untouched.is_empty() {
                 return;
             }
-            let key: Bytes = ordered::take_bytes(&mut row).unwrap_or_default();
-            watches.touch_key(&key, old.closed);
+            if let Some(keys) = keys_changed_by_lock(row) {
+                watches.touch_range(&keys, old.closed);
+            }
         }
     }
 
@@ -108,6 +110,14 @@ impl Watches {
     fn touch_key(&mut self, key: &[u8], closed_before: Timestamp) {
         let mut touched = Vec::new();
         self.index.search(&[key], |key| key, |id| touched.push(id));
+        for id in touched {
+            self.touch(id, closed_before);
+        }
+    }
+
+    fn touch_range(&mut self, range: &KeyRange, closed_before: Timestamp) {
+        let mut touched = Vec::new();
+        self.index.overlapping(range, |id| touched.push(id));
         for id in touched {
             self.touch(id, closed_before);
         }
@@ -156,7 +166,7 @@ mod tests {
     use kvorum_types::ShardId;
 
     #[test]
-    fn a_change_or_a_lock_touches_only_the_ranges_with_its_key() {
+    fn a_change_touches_the_ranges_with_its_key_and_a_merge_touches_all() {
         let watchers = Arc::<RangeWatchers>::default();
         let watches = ["a", "b", "c", ""].map(|prefix| watchers.watch(&[KeyRange::prefix(prefix)]));
         let touched = || watches.each_ref().map(RangeWatch::touched_after);
@@ -173,16 +183,12 @@ mod tests {
         let at_10 = Some(Timestamp(10));
         assert_eq!(touched(), [at_10, None, None, at_10]);
 
-        let mut lock = bytes::BytesMut::new();
-        ordered::put_bytes(&mut lock, b"b1");
-        batch.put(Family::Lock, lock.freeze(), "");
-        watchers.report(&batch, &closed_at(20), &closed_at(30));
-        assert_eq!(touched(), [at_10, Some(Timestamp(20)), None, at_10]);
-
-        let mut deleting = closed_at(40);
-        Arc::make_mut(&mut deleting.state).counts.deletion_locks = 1;
-        watchers.report(&WriteBatch::new(), &closed_at(30), &deleting);
-        assert_eq!(touched()[2], Some(Timestamp(30)));
+        // A split, and a merge that restores the range.
+        let mut merged = closed_at(30);
+        Arc::make_mut(&mut merged.state).descriptor.epoch.0 += 2;
+        watchers.report(&WriteBatch::new(), &closed_at(20), &merged);
+        let at_20 = Some(Timestamp(20));
+        assert_eq!(touched(), [at_10, at_20, at_20, at_10]);
 
         drop(watchers.watch(&[KeyRange::all()]));
         assert!(watchers.0.lock().untouched.is_empty());

@@ -1,7 +1,7 @@
 //! Decides when a long poll must read the changelog.
 //!
 //! Reading the changelog after each entry would be expensive. So a poll compares the replica's *counters*, the numbers of its
-//! changelog rows and of its locks. It reads only if they have changed, and once more after the timeout.
+//! changelog rows and of its locks, and its epoch. It reads only if they have changed, and once more after the timeout.
 //!
 //! Entries are applied concurrently, so a check reads the closed timestamp both before and after the counters:
 //!
@@ -16,7 +16,7 @@
 //! transaction that already holds a lock may still commit at or below it. So while the shard has locks, equal counters
 //! don't prove that there are no changes up to the closed timestamp. The poll then waits until the counters change.
 
-use kvorum_types::Timestamp;
+use kvorum_types::{Epoch, Timestamp};
 
 /// What one check has seen of a replica. The fields were read in this order.
 #[derive(Clone, Copy)]
@@ -31,6 +31,8 @@ pub struct Observation {
 pub struct ChangeCounters {
     pub entries: u64,
     pub locks: u64,
+    /// A merge brings changes that `entries` doesn't count.
+    pub epoch: Epoch,
 }
 
 /// The progress of one long poll.
@@ -103,6 +105,14 @@ mod tests {
         Timestamp(ts)
     }
 
+    fn counters(entries: u64, locks: u64) -> ChangeCounters {
+        ChangeCounters {
+            entries,
+            locks,
+            epoch: Epoch(1),
+        }
+    }
+
     fn observed(before: u64, counters: ChangeCounters, after: u64) -> Observation {
         Observation {
             closed_before: ts(before),
@@ -113,14 +123,8 @@ mod tests {
 
     #[test]
     fn changes_between_two_checks_are_never_skipped() {
-        let empty = ChangeCounters {
-            entries: 5,
-            locks: 0,
-        };
-        let changed = ChangeCounters {
-            entries: 6,
-            locks: 0,
-        };
+        let empty = counters(5, 0);
+        let changed = counters(6, 0);
         let mut detector = ChangeDetector {
             unchanged_through: ts(10),
             last_read: None,
@@ -153,10 +157,7 @@ mod tests {
 
     #[test]
     fn an_idle_shard_needs_no_reads() {
-        let idle = ChangeCounters {
-            entries: 5,
-            locks: 0,
-        };
+        let idle = counters(5, 0);
         let mut detector = ChangeDetector {
             unchanged_through: ts(20),
             last_read: Some(idle),
@@ -171,10 +172,7 @@ mod tests {
         );
         // The shard has a lock. The transaction that holds it may still be committed at or below the closed
         // timestamp, so the changelog must be read.
-        let locked = ChangeCounters {
-            entries: 5,
-            locks: 1,
-        };
+        let locked = counters(5, 1);
         assert_eq!(
             detector.next_read(observed(40, locked, 40), false),
             Some(ts(40))
@@ -199,27 +197,29 @@ mod tests {
             (None, ts(35))
         );
         assert_eq!(
-            detector.next_read(
-                observed(
-                    50,
-                    ChangeCounters {
-                        entries: 6,
-                        locks: 0
-                    },
-                    50
-                ),
-                false
-            ),
+            detector.next_read(observed(50, counters(6, 0), 50), false),
             Some(ts(50))
         );
     }
 
     #[test]
-    fn a_read_that_ended_early_is_continued_at_once() {
-        let counters = ChangeCounters {
-            entries: 9,
-            locks: 0,
+    fn the_changelog_is_read_after_a_split_and_a_merge() {
+        let mut detector = ChangeDetector::new(ts(10));
+        assert!(!detector.record_read(counters(5, 0), ts(20), ts(20)));
+        let merged = ChangeCounters {
+            epoch: Epoch(3),
+            ..counters(5, 0)
         };
+        assert_eq!(
+            detector.next_read(observed(30, merged, 30), false),
+            Some(ts(30))
+        );
+        assert_eq!(detector.unchanged_through, ts(20));
+    }
+
+    #[test]
+    fn a_read_that_ended_early_is_continued_at_once() {
+        let counters = counters(9, 0);
         let mut detector = ChangeDetector {
             unchanged_through: ts(10),
             last_read: None,

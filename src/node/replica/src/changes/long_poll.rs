@@ -190,6 +190,7 @@ impl Replica {
         let counters = ChangeCounters {
             entries: state.changes.entries,
             locks: state.counts.locks,
+            epoch: state.descriptor.epoch,
         };
 
         // The replica publishes its state before its closed timestamp, so the counters may already include changes

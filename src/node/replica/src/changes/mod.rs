@@ -12,6 +12,8 @@
 mod announcements;
 mod detector;
 mod long_poll;
+#[cfg(test)]
+mod long_poll_tests;
 
 use tokio::time::Instant;
 
