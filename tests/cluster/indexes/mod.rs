@@ -8,6 +8,7 @@ mod ensure;
 mod large;
 mod lookups;
 mod read_your_writes;
+mod repair;
 mod search;
 mod splits;
 mod sqlite;

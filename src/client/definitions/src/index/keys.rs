@@ -26,6 +26,8 @@ pub const INDEX_ENTRY: u8 = CHECKPOINTED_KIND;
 pub const INDEX_GROUP: u8 = 0x02;
 /// The kind of index rows that list the user rows that expire, by time.
 pub const INDEX_EXPIRY: u8 = 0x05;
+/// The kind of an empty row that marks a version that can't have missed a range deletion.
+pub const INDEX_SOUND: u8 = 0x06;
 /// The kind of the row that stores whether a unique index rejects duplicates yet.
 pub const INDEX_UNIQUE_STATE: u8 = 0x10;
 /// The kind of the rows that store, for each value of a unique index, the last user key that had it.

@@ -19,6 +19,7 @@
 //! | `extraction` | computing index rows on several nodes |
 //! | `collect` | combining changes into one batch of a projector |
 //! | `projector` | keeping one version of an index up to date |
+//! | `repair` | replacing the versions that may have missed range deletions |
 //! | `unique` | rejecting duplicates |
 //! | `clear` | deleting the rows of a version |
 //! | `query` | queries and dumps |
@@ -41,6 +42,7 @@ mod projector;
 mod projectors;
 mod query;
 mod ranking_cache;
+mod repair;
 mod search;
 mod service;
 mod store;

@@ -16,6 +16,7 @@ use crate::clear;
 use crate::feed::{ChangeFeeds, raise};
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
 use crate::query::VersionReader;
+use crate::repair;
 use crate::store::IndexStore;
 use crate::tuning;
 use crate::turns::Turns;
@@ -270,7 +271,13 @@ impl Projectors {
                 definition.version_id(),
             )),
         };
-        let mut tasks = vec![task::spawn(projector.run())];
+        let repair = repair::run(
+            self.store.clone(),
+            client.clone(),
+            definition.clone(),
+            status.clone(),
+        );
+        let mut tasks = vec![task::spawn(projector.run()), task::spawn(repair)];
         if definition.spec().kind == IndexKind::Unique {
             let builder =
                 UniqueIndexBuilder::new(self.store.clone(), client.clone(), definition.clone());

@@ -28,8 +28,8 @@ use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass, PeerMessa
 use kvorum_requests::FeatureContext;
 use kvorum_shard::ScanPage;
 use kvorum_types::{
-    Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,
-    Timestamp,
+    ClusterVersion, Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result,
+    ShardDescriptor, Timestamp,
 };
 
 type RecordsAt = (Timestamp, Vec<Option<Record>>);
@@ -94,6 +94,11 @@ impl IndexStore {
 
     pub fn multiraft(&self) -> &MultiRaft {
         self.node.member.multiraft()
+    }
+
+    /// Returns the newest cluster version that this node accepts.
+    pub fn max_cluster_version(&self) -> ClusterVersion {
+        self.node.config.max_cluster_version
     }
 
     pub fn add_peer_calls(&self, handlers: &mut CallHandlers) {

@@ -10,6 +10,11 @@ pub(crate) const LAG_MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const MAX_QUEUED_COMMANDS: usize = 16;
 /// How often a halted projector reads the checkpoint again, in case another node has continued the index.
 pub(crate) const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a version that may have missed range deletions asks for its replacement.
+pub(crate) const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a build waits for a new cluster to raise its version.
+pub(crate) const FIRST_RAISE_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const FIRST_RAISE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const MIN_PROJECTOR_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) const MAX_PROJECTOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The usual time slice. It doubles after each turn without an event, so that even a slow read completes.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Projector, StopReason};
+use crate::repair;
 use crate::tuning::WRITE_TIMEOUT;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_client::SubscribeOptions;
@@ -69,6 +70,8 @@ impl Projector {
     /// version. If the version is deleted after the start timestamp, the commit fails, because the deletion
     /// writes a tombstone for the checkpoint.
     async fn create_checkpoint(&mut self) -> Result<CurrentCheckpoint, StopReason> {
+        let put_marker = repair::marker(&self.store, self.definition.version_id()).await;
+
         // Keep the old versions of rows that the initial scan is going to read.
         self.protection.begin().await?;
         let start = self.store.now().await?;
@@ -93,7 +96,8 @@ impl Projector {
             definition_key(self.definition.version_id()),
             self.definition.encode().into(),
         );
-        let writes = vec![put_checkpoint, put_definition];
+        let mut writes = vec![put_checkpoint, put_definition];
+        writes.extend(put_marker);
         let commit_ts = self
             .store
             .commit(start, vec![key], writes, deadline)

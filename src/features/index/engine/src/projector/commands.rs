@@ -12,6 +12,7 @@ use super::{Projector, StopReason};
 use crate::tuning::{REPLAY_PAGE_ROWS, WRITE_TIMEOUT};
 use kvorum_index_core::{DeadLetter, IndexState, ProjectionBatch, dead_letter_range};
 use kvorum_protocol::v1;
+use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result};
 
 pub enum ProjectorCommand {
@@ -87,6 +88,46 @@ impl Projector {
         resumed.resume(resume.skip_row);
         let batch = ProjectionBatch::new(self.definition.clone(), resumed);
         self.write(current, batch, None).await
+    }
+
+    /// Resumes a rebuild that has halted at a row that an operator has skipped in the active version, if both versions
+    /// have the same definition. The row becomes a dead letter again.
+    pub(super) async fn repeat_skip(
+        &self,
+        current: &mut CurrentCheckpoint,
+    ) -> Result<(), StopReason> {
+        let IndexState::Halted { key, commit_ts, .. } = &current.checkpoint.state else {
+            return Ok(());
+        };
+        if !current.checkpoint.is_scanning() {
+            return Ok(());
+        }
+        let find = What::Find(self.definition.name().to_owned());
+        let Some(index) = self.ask_catalogue(find).await?.pop() else {
+            return Ok(());
+        };
+        let (Some(active), Some(building)) = (&index.active, &index.building) else {
+            return Ok(());
+        };
+        if (index.id, building.number) != self.definition.version_id()
+            || active.spec != building.spec
+        {
+            return Ok(());
+        }
+
+        let letters = dead_letter_range((index.id, active.number));
+        let letter_key = [&letters.start[..], key].concat().into();
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (_, letter) = self.store.get(letter_key, ReadAt::Latest, deadline).await?;
+        if letter.is_none() {
+            return Ok(());
+        }
+        let skip = v1::ResumeVersion {
+            skip_row: true,
+            halted_key: key.clone(),
+            halted_ts: commit_ts.0,
+        };
+        self.resume(current, &skip).await
     }
 
     /// Retries the [bare](kvorum_index_core::IndexCheckpoint::bare_letters_from) dead letters. Returns false if that is

@@ -166,6 +166,7 @@ impl Projector {
         }
 
         self.update_protection(&current.stored).await?;
+        self.repeat_skip(&mut current).await?;
         self.wait_while_halted(&mut current).await?;
 
         // The previous projector may have stopped before it could report the end of the build.
