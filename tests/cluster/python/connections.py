@@ -57,6 +57,26 @@ def test_children_reconnect_while_the_parent_is_busy():
     assert any(event.changes for event in events)
 
 
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_children_of_a_parent_that_has_made_calls_draw_their_own_ids(reconnects):
+    parent, ready, key = kvorum.connect(deadline_s=60), FORK.Barrier(6), f"forked/{reconnects}/"
+    parent.get("any")
+
+    def child():
+        client = kvorum.connect(deadline_s=60) if reconnects else parent
+        for step in range(10):
+            ready.wait(60)
+            client.add(key + "single", 1)
+            client.transact(lambda txn: txn.add(key + "transaction", 1))
+            if client.compare_and_swap(f"{key}lock/{step}", None, str(os.getpid())).value:
+                client.put(f"{key}winner/{step}/{os.getpid()}", "")
+        client.put(f"{key}lease/{client.leases.grant(60).id}", "")
+
+    in_children(6, child)
+    assert (parent.counter(key + "single"), parent.counter(key + "transaction")) == (60, 60)
+    assert (parent.count(key + "winner/"), parent.count(key + "lease/")) == (10, 6)
+
+
 def test_a_child_runs_a_worker_of_its_parent():
     sagas = kvorum.connect().sagas
     sagas.define({"name": "job", "version": 1, "steps": [{"name": "run", "activity": "run"}]})

@@ -5,27 +5,15 @@
 //!
 //! [Exponential Backoff and Jitter]: https://aws.amazon.com/blogs/architecture/exponential-backoff-and-jitter/
 
-use std::cell::RefCell;
 use std::fmt::Display;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
-
-thread_local! {
-    static JITTER: RefCell<StdRng> = RefCell::new(StdRng::seed_from_u64(rand::random()));
-}
 
 /// Returns a random number from 0 to 1.
 pub fn jitter() -> f64 {
-    JITTER.with_borrow_mut(|rng| rng.random())
-}
-
-/// Makes the results of [`jitter`] on this thread repeatable.
-pub fn seed_jitter(seed: u64) {
-    JITTER.set(StdRng::seed_from_u64(seed));
+    kvorum_platform::random()
 }
 
 /// The delays between the attempts of an operation. Each failure doubles the delay, up to a maximum. Jitter
@@ -149,16 +137,6 @@ mod tests {
         assert_eq!(backoff.ceiling(u32::MAX), Duration::from_millis(100));
         backoff.reset();
         assert_eq!(backoff.next_delay_with(1.0), Duration::from_millis(20));
-    }
-
-    #[test]
-    fn a_seed_determines_the_delays() {
-        let delays = |seed| {
-            seed_jitter(seed);
-            [(); 8].map(|()| Backoff::BACKGROUND.steady_delay())
-        };
-        assert_eq!(delays(1), delays(1));
-        assert_ne!(delays(1), delays(2));
     }
 
     #[tokio::test]

@@ -1,9 +1,9 @@
-//! The parts of the operating system that nodes and clients use: sockets, files, threads and the wall clock.
+//! The parts of the operating system that nodes and clients use: sockets, files, threads, the wall clock and randomness.
 //!
 //! A [`Simulator`] can replace them. In a release build, or without the cargo feature `sim`, [`simulator`] is the
 //! constant `None`, so the compiler removes the other branch of each function.
 //!
-//! Monotonic clocks, timers and random numbers are not here: the simulation replaces them below the standard library.
+//! The simulation replaces monotonic clocks, timers and the source of [`random`] below the standard library.
 //!
 //! The crate also has helpers for asynchronous code, such as [`task`], [`AlignedTimer`] and [`ByteSemaphore`].
 
@@ -21,6 +21,7 @@ mod keyed_locks;
 pub mod net;
 #[cfg(feature = "server")]
 pub mod private;
+mod random;
 #[cfg(feature = "server")]
 mod range_index;
 #[cfg(feature = "server")]
@@ -45,6 +46,7 @@ pub use erased_box::ErasedBox;
 pub use future_set::{FutureSet, run_concurrently};
 pub use gathering::Gathering;
 pub use keyed_locks::KeyedLocks;
+pub use random::{random, rng};
 #[cfg(feature = "server")]
 pub use range_index::RangeIndex;
 pub use task_group::TaskGroup;

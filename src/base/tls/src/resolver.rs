@@ -47,7 +47,7 @@ impl Resolver {
             }
         };
 
-        addresses.shuffle(&mut rand::rng());
+        addresses.shuffle(&mut kvorum_platform::rng());
         addresses.sort_by_key(|address| Some(*address) != known.preferred);
         Ok(addresses)
     }

@@ -514,7 +514,7 @@ pub fn txn_bytes(bytes: usize) -> Result<()> {
 /// neither 0 nor the start timestamp.
 pub fn commit_id(id: Option<RequestId>, start_ts: Timestamp) -> Result<RequestId> {
     let unique = match id {
-        None => rand::random(),
+        None => kvorum_platform::random(),
         Some(id) if id.seen_ts == start_ts || id.seen_ts == Timestamp::ZERO => id.unique,
         Some(id) => {
             return Err(Error::invalid(format!(

@@ -189,7 +189,7 @@ impl ObservedTimestamp {
     /// smaller ids (rule R9).
     pub fn unique(&self) -> u128 {
         let created = self.created.fetch_add(1, Ordering::Relaxed);
-        (u128::from(created) << 96) | (rand::random::<u128>() >> 32)
+        (u128::from(created) << 96) | (kvorum_platform::random::<u128>() >> 32)
     }
 }
 

@@ -224,8 +224,13 @@ impl ConnectionState {
 
         let now_us = self.replicas.now_us();
         let mut balancer = self.replicas.balancer.lock();
-        let selection =
-            balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
+        let selection = balancer.choose(
+            reading.policy,
+            &candidates,
+            tried,
+            now_us,
+            kvorum_platform::random(),
+        )?;
         reading.explain(|| balancer.explain(selection, &candidates, now_us));
         drop(balancer);
 

@@ -194,7 +194,7 @@ impl ConnectionState {
         let mut write_limit = FIRST_WRITE_ATTEMPT;
 
         // Clients that don't know the leader start their search at different nodes.
-        let first_salt = rand::random::<u32>() as usize;
+        let first_salt = kvorum_platform::random::<u32>() as usize;
 
         loop {
             let now = Instant::now();

@@ -195,7 +195,7 @@ impl MapCache {
     /// endpoints. Behind a proxy, only an endpoint replies.
     fn candidates(&self) -> Vec<Arc<str>> {
         let mut addresses: Vec<_> = self.router.read().addresses().map(Arc::clone).collect();
-        addresses.shuffle(&mut rand::rng());
+        addresses.shuffle(&mut kvorum_platform::rng());
         for (nth, endpoint) in self.endpoints.iter().enumerate() {
             if !addresses.contains(endpoint) {
                 // The endpoints take the positions 1, 3, 5 and so on, or go to the end if the list is shorter.

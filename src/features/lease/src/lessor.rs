@@ -87,7 +87,7 @@ impl LeaseFeature {
         }
 
         let leadership = self.system()?.leader_token()?;
-        let epoch = rand::random::<u128>();
+        let epoch = kvorum_platform::random::<u128>();
         let put = Operation::Put {
             key: lease_keys::LESSOR_EPOCH.into(),
             value: codec::encode(&epoch).into(),

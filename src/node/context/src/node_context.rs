@@ -93,7 +93,7 @@ impl NodeContext {
     pub async fn new_request_id(&self) -> Result<RequestId> {
         Ok(RequestId {
             seen_ts: self.timestamps.take(1).await?,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         })
     }
 

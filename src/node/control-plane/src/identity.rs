@@ -107,7 +107,7 @@ pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
     create_dir_durably(data_dir)
         .map_err(|error| io_error("create the data directory", data_dir, &error))?;
     let new = || Identity {
-        store_id: StoreId(rand::random()),
+        store_id: StoreId(kvorum_platform::random()),
         membership: None,
         version: supported.min,
     };

@@ -349,7 +349,7 @@ impl InternalRows {
     ) -> Result<Timestamp> {
         let id = RequestId {
             seen_ts: start,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let commit = TxnCommit { id, part }.normalise_internal()?;
         kvorum_transactions::commit(&self.router, commit, deadline).await

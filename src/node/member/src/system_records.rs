@@ -160,7 +160,7 @@ impl SystemRecords<'_> {
     async fn swap(&self, swap: &Operation, what: &str) -> Result<SwapResult> {
         let id = RequestId {
             seen_ts: self.now().await?,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let replica = self.reads.replica;
         match replica.execute(id, swap, self.reads.deadline).await? {

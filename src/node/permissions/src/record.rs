@@ -68,7 +68,7 @@ pub fn read_local_rules(context: &NodeContext) -> Result<Option<(Timestamp, Acce
 ///
 /// `Invalid` if the change is not possible. `Undetermined` if the leader of the system shard didn't reply in time.
 pub async fn change_rules(context: &NodeContext, name: &str, change: AccessChange) -> Result<()> {
-    let request = (rand::random::<u128>(), name.to_owned(), change);
+    let request = (kvorum_platform::random::<u128>(), name.to_owned(), change);
     let deadline = Instant::now() + RULES_CHANGE_TIMEOUT;
     // After any error that is not final, the change may have been stored. It is sent again with the same id until the
     // deadline.

@@ -15,7 +15,7 @@ use kvorum_types::ClusterVersion;
 
 pub fn new_token_key() -> TokenKey {
     // This generator is cryptographically secure, and is seeded by the operating system.
-    TokenKey(rand::random())
+    TokenKey(kvorum_platform::random())
 }
 
 pub fn unix_now_s() -> u64 {
@@ -41,7 +41,7 @@ pub fn issue_token(
         claim += &format!("r{}", lifetime.seconds);
     }
     if version >= ClusterVersion::REVOCATIONS {
-        claim += &format!("n{:016x}", rand::random::<u64>());
+        claim += &format!("n{:016x}", kvorum_platform::random::<u64>());
     }
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes());
     format!("{claim}.{}", hex::encode(signature))

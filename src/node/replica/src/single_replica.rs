@@ -92,7 +92,7 @@ impl SingleReplica {
     pub async fn put(&self, key: &str) -> Timestamp {
         let id = RequestId {
             seen_ts: self.timestamp().await,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let put = Operation::Put {
             key: keyspace::user_key(key.as_bytes()),

@@ -313,7 +313,7 @@ impl RequestAdmission {
         let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
         let trace_ratio = self.dispatcher.node.config.trace_ratio;
         if parent.is_empty() {
-            let is_sampled = !is_wait && rand::random::<f64>() < trace_ratio;
+            let is_sampled = !is_wait && rand::random_range(0.0..1.0) < trace_ratio;
             if !is_sampled {
                 return Span::none();
             }

@@ -182,7 +182,7 @@ impl Dispatcher {
             Some(id) => id,
             None => RequestId {
                 seen_ts: self.context().timestamps.recent(MAX_SEEN_AGE).await?,
-                unique: rand::random(),
+                unique: kvorum_platform::random(),
             },
         };
 

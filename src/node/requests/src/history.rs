@@ -172,7 +172,7 @@ pub async fn discard(
 
     let id = RequestId {
         seen_ts: rows.now().await?,
-        unique: rand::random(),
+        unique: kvorum_platform::random(),
     };
     match replica
         .execute(id, &Operation::DiscardHistory, deadline)

@@ -214,7 +214,7 @@ pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
         // The command is idempotent, so its id is irrelevant.
         let id = TxnId {
             seen_ts: Timestamp::ZERO,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let request = TxnRequest::SetConstraint(Box::new(constraint.clone()));
         let reply = router.attempt(id, &key, request).await;

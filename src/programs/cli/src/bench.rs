@@ -189,7 +189,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if loads_keys {
         run.write_all_keys().await?;
     }
-    let mut seeds = SmallRng::seed_from_u64(args.seed.unwrap_or_else(rand::random));
+    let mut seeds = SmallRng::seed_from_u64(args.seed.unwrap_or_else(kvorum_platform::random));
     let started = Instant::now();
     let end = started + Duration::from_secs(args.seconds);
     let mut clients: JoinSet<_> = (0..args.clients)

@@ -9,6 +9,8 @@
 //! - The child has copies of the parent's transactions, streams and calls. These *inherited* values depend on tasks and
 //!   connections of the parent. [`InRuntime`] keeps the child from using or dropping them. Only clients survive a fork,
 //!   because they connect again.
+//!
+//! Request ids need nothing here: the client library keeps no random state that a child could inherit.
 
 use std::process;
 use std::sync::{Arc, Weak, mpsc};

@@ -128,7 +128,7 @@ impl SegmentLog {
         for number in directory.list()? {
             directory.remove(number)?;
         }
-        directory.create(1, &record::header(rand::random()))?;
+        directory.create(1, &record::header(kvorum_platform::random()))?;
         Ok(())
     }
 

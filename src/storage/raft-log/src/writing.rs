@@ -110,7 +110,7 @@ impl SegmentLog {
 
         // The new segment begins with everything from the older ones, except for their entries.
         let number = tail.number + 1;
-        let salt = rand::random();
+        let salt = kvorum_platform::random();
         let mut contents = record::header(salt);
         let changes = self.index.read().votes_and_purges();
         if !changes.is_empty() {

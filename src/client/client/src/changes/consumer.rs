@@ -90,7 +90,7 @@ impl Client {
         };
 
         // This random id lets the node recognize a retry of the request, which must not open the consumer again.
-        let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
+        let opening = Bytes::copy_from_slice(&kvorum_platform::random::<u128>().to_be_bytes());
         let open = v1::OpenConsumer {
             name: name.to_owned(),
             ranges,

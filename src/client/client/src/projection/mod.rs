@@ -252,7 +252,7 @@ impl<P: Projection> ProjectionBuilder<P> {
             )));
         }
 
-        let owner = rand::random();
+        let owner = kvorum_platform::random();
         let writer = ProjectionWriter {
             client: self.client.clone(),
             projection: self.projection,

@@ -65,7 +65,7 @@ pub struct SagaWorker {
 }
 
 fn unique_name(name: impl Into<String>) -> String {
-    format!("{}#{:08x}", name.into(), rand::random::<u32>())
+    format!("{}#{:08x}", name.into(), kvorum_platform::random::<u32>())
 }
 
 /// The counters of a worker.

@@ -195,7 +195,7 @@ impl SinkBuilder {
             ..self.info()?
         };
         let address = self.target.describe();
-        let owner = rand::random();
+        let owner = kvorum_platform::random();
         let mut driver = Driver::new(self.client, sink, self.target, owner, DRIVER_OPTIONS);
         driver.allows_empty_source = self.allows_empty_source;
 

@@ -115,7 +115,7 @@ impl Registration {
             name: sink.name.clone(),
             target: shortened(target),
             lease,
-            process: rand::random(),
+            process: kvorum_platform::random(),
             status: Arc::clone(&progress.status),
             record: Mutex::default(),
         }
@@ -147,7 +147,7 @@ impl Registration {
                 .collect(),
             reset,
             start: Bytes::new(),
-            opening: Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes()),
+            opening: Bytes::copy_from_slice(&kvorum_platform::random::<u128>().to_be_bytes()),
             sink: Some(report),
         };
         let consumer = self.client.change_consumer(What::Open(open)).await?;

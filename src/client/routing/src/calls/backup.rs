@@ -109,7 +109,7 @@ impl Connection {
         });
         let mode = SendMode::Commit(RequestId {
             seen_ts: start_ts,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         });
         let reply = self
             .backup_request(mode, Destination::Internal(&first.key), write)
@@ -153,7 +153,7 @@ impl Connection {
     /// `after` is the mark of an earlier backup that the caller wants to continue. Fails with `TooOld` if it is missing.
     pub async fn mark_backup(&self, after: Option<u64>) -> Result<u64> {
         let mark = v1::BackupMark {
-            id: rand::random(),
+            id: kvorum_platform::random(),
             after,
         };
         let reply = self
@@ -193,7 +193,7 @@ impl Connection {
         // after `ts`. So a retry skips that shard, and doesn't discard the history that it has gained since.
         let mode = SendMode::IdempotentAs(RequestId {
             seen_ts: ts,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         });
         // Visit one shard after another, up to the end of the user keys.
         let mut next = Some(Bytes::from_static(&[keyspace::USER]));

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use rand::RngExt;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::Connection;
@@ -174,7 +175,7 @@ impl Connection {
     ) -> Result<v1::LeaseReply> {
         match request.what {
             Some(What::GrantTtlMs(_)) if request.id == 0 => {
-                request.id = rand::random_range(1..ID_LIMIT)
+                request.id = kvorum_platform::rng().random_range(1..ID_LIMIT)
             }
             // The id can be granted again after the revocation. With the same timestamp in all attempts, a retry can't
             // revoke that later lease.

@@ -293,7 +293,7 @@ fn send_mode(what: &RequestKind) -> SendMode<'static> {
 /// Assigns a random id to a request that has none.
 fn ensure_id(id: &mut Bytes) {
     if id.is_empty() {
-        *id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        *id = Bytes::copy_from_slice(&kvorum_platform::random::<[u8; 16]>());
     }
 }
 

@@ -71,7 +71,7 @@ impl Connection {
     ) -> Result<Vec<SagaTask>> {
         // Begin at a random shard, so that no shard is starved.
         let mut shard_keys = self.saga_shard_starts().await?;
-        let first = rand::random::<u32>() as usize % shard_keys.len().max(1);
+        let first = kvorum_platform::random::<u32>() as usize % shard_keys.len().max(1);
         shard_keys.rotate_left(first);
         let poll = new_poll(queue, worker, max, Duration::ZERO);
         let until = self.deadline.until()?;

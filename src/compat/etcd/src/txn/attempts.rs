@@ -95,7 +95,7 @@ pub async fn run(
     accessed: Vec<KeyRange>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
     let mut locks = RetryLocks {
-        unique: rand::random(),
+        unique: kvorum_platform::random(),
         held: None,
         backoff: Backoff::URGENT,
     };

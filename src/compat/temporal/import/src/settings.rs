@@ -59,7 +59,7 @@ pub fn merged_settings(
         workflow_execution_retention_period: duration(retention_ms),
         ..Default::default()
     })?;
-    settings.registration_id = rand::random();
+    settings.registration_id = kvorum_platform::random();
     if let Some(existing) = existing {
         settings = existing.updated(&update_to(&settings))?;
     }

@@ -45,7 +45,7 @@ pub struct EncryptionKey(LessSafeKey);
 impl EncryptionKey {
     /// Returns the text of a new random key.
     pub fn generate() -> String {
-        hex::encode(rand::random::<[u8; 32]>())
+        hex::encode(kvorum_platform::random::<[u8; 32]>())
     }
 
     /// Parses a key of 64 hexadecimal digits.
@@ -114,7 +114,7 @@ pub(crate) fn finish(
     }
     if let Some(EncryptionKey(key)) = key {
         file[ENCRYPTION_OFFSET] = ENCRYPTED;
-        let nonce: [u8; NONCE_LEN] = rand::random();
+        let nonce: [u8; NONCE_LEN] = kvorum_platform::random();
         let tag = key
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),

@@ -193,7 +193,7 @@ impl DataFileBuilder {
             part: 0,
             rows: self.rows,
             size_bytes: content.len() as u64,
-            id: rand::random(),
+            id: kvorum_platform::random(),
             checksum: envelope::stored_checksum(&content),
         };
         Ok((file, content))

@@ -276,7 +276,10 @@ impl BackupLocation {
     pub(crate) async fn write_progress(&self, manifest: &Manifest) -> Result<()> {
         let id = manifest.id();
         let files = manifest.files.len();
-        let name = format!("{PROGRESS}-{files:010}-{:016x}", rand::random::<u64>());
+        let name = format!(
+            "{PROGRESS}-{files:010}-{:016x}",
+            kvorum_platform::random::<u64>()
+        );
         self.put(&id, &name, self.seal_manifest(&id, &name, manifest)?)
             .await
     }

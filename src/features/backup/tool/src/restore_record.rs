@@ -250,7 +250,7 @@ impl<'a> RestoreWriter<'a> {
         Ok(Self {
             client,
             record: plain_row(key, value),
-            command_id: rand::random(),
+            command_id: kvorum_platform::random(),
         })
     }
 

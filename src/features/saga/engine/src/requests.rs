@@ -323,7 +323,7 @@ fn event_from_signal(signal: v1::SagaSignal) -> Result<(String, SagaEvent)> {
 /// `field`, the name of the field.
 fn parse_request_id(field: &str, id: &[u8]) -> Result<u128> {
     if id.is_empty() {
-        return Ok(rand::random());
+        return Ok(kvorum_platform::random());
     }
     let bytes = id.try_into();
     bytes.map(u128::from_be_bytes).map_err(|_| {

@@ -187,7 +187,7 @@ async fn delete(
     loop {
         let id = RequestId {
             seen_ts: timestamps.take(1).await?,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let now_unix_ms = timestamps.reached(id.seen_ts).unix_ms();
         let operation = Operation::Expire {

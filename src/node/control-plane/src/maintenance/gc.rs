@@ -201,7 +201,7 @@ async fn advance_safe_points(
 async fn advance(replica: &Replica, limits: HistoryLimits, now: Timestamp) -> Result<()> {
     let id = RequestId {
         seen_ts: now,
-        unique: rand::random(),
+        unique: kvorum_platform::random(),
     };
     let operation = Operation::AdvanceSafePoint {
         safe_point: limits.safe_point,

@@ -43,7 +43,7 @@ impl BootstrapPlan {
         node.id = NodeId(1);
         let shards = initial_shards::initial_shards(&[], &[(node.id, "")], 1);
         Self {
-            cluster: ClusterId(rand::random()),
+            cluster: ClusterId(kvorum_platform::random()),
             nodes: vec![node],
             shards,
         }
@@ -155,7 +155,7 @@ pub async fn plan(
                 .collect();
             let shards = initial_shards::initial_shards(&split_keys, &zones, replicas);
             BootstrapPlan {
-                cluster: ClusterId(rand::random()),
+                cluster: ClusterId(kvorum_platform::random()),
                 nodes,
                 shards,
             }

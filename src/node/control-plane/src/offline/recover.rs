@@ -89,7 +89,7 @@ impl SurvivingData {
         let _locked_file = prepare(target).map_err(failed)?;
 
         // Copy the rows, and create the shards and an empty log.
-        let cluster_id = ClusterId(rand::random());
+        let cluster_id = ClusterId(kvorum_platform::random());
         let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
         let constraints = self.copy_rows(&store, cluster_id, progress)?;
         let shards = self.new_shards(&constraints, &self.unfinished_restores()?);
@@ -104,7 +104,7 @@ impl SurvivingData {
 
         // Only the identity makes the directory usable.
         let identity = Identity {
-            store_id: StoreId(rand::random()),
+            store_id: StoreId(kvorum_platform::random()),
             membership: Some(Membership {
                 cluster_id,
                 node_id: NODE,

@@ -114,7 +114,7 @@ pub(super) async fn run(member: Weak<Member>, interval: Duration) {
             // For a new shard, insert a round without parts that ends at a random time. The first real round begins
             // then, so the comparisons of different shards are spread over the interval.
             let round = rounds.entry(shard).or_insert_with(|| {
-                let first_at = Instant::now() + interval.mul_f64(rand::random());
+                let first_at = Instant::now() + interval.mul_f64(kvorum_platform::random());
                 ComparisonRound::new(Vec::new(), first_at)
             });
             find_diverged(member.multiraft(), &replica, round, interval).await;
@@ -192,7 +192,7 @@ async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     };
     let mut parts: Vec<KeyRange> = run_blocking("dividing a shard into parts", divide).await?;
     // Begin at a random part, so that repeated interruptions don't always leave out the same keys.
-    let first = rand::random::<u32>() as usize % parts.len().max(1);
+    let first = kvorum_platform::random::<u32>() as usize % parts.len().max(1);
     parts.rotate_left(first);
     Ok(parts)
 }

@@ -135,7 +135,7 @@ impl RollbackDetector {
         Ok(Self {
             marks: Mutex::new(read(&*engine, cluster, MARKS)?.unwrap_or_default()),
             own: LogWatermark {
-                run: rand::random(),
+                run: kvorum_platform::random(),
                 address: node.grpc_addr.clone(),
                 at_start,
                 synced: at_start,

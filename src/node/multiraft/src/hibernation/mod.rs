@@ -139,7 +139,7 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
     if count <= 1 || shard == ShardId::SYSTEM {
         return timeout;
     }
-    let position_in_queue = count as f64 * rand::random::<f64>();
+    let position_in_queue = count as f64 * kvorum_platform::random::<f64>();
     timeout + ELECTION_INTERVAL.mul_f64(position_in_queue)
 }
 

@@ -23,7 +23,7 @@ const MAX_ADDRESS_CHARS: usize = 300;
 
 /// Returns the random number that distinguishes this process from processes on copies of its data directory.
 pub fn process_id() -> u64 {
-    static ID: LazyLock<u64> = LazyLock::new(rand::random);
+    static ID: LazyLock<u64> = LazyLock::new(kvorum_platform::random);
     // Simulated processes share their statics.
     *ID ^ u64::from(kvorum_platform::process_id())
 }

@@ -34,7 +34,7 @@ pub async fn set_access(
     // The command is idempotent, so its id is irrelevant.
     let id = RequestId {
         seen_ts: stage.epoch,
-        unique: rand::random(),
+        unique: kvorum_platform::random(),
     };
     let operation = Operation::SetConstraint(Box::new(constraint));
     match replica.execute(id, &operation, deadline).await? {

@@ -64,7 +64,7 @@ impl ShardProbe {
         let range = convert::user_range_of(&shard.range.intersect(&all_user_keys)?);
 
         // A random key just after the start of the shard is almost always in the shard, and doesn't exist.
-        let suffix = format!("\0kvorum-doctor-{:032x}", rand::random::<u128>());
+        let suffix = format!("\0kvorum-doctor-{:032x}", kvorum_platform::random::<u128>());
         let key = Bytes::from([&range.start[..], suffix.as_bytes()].concat());
         let fits = range.contains(&key) && key.len() <= limits::MAX_KEY_BYTES;
         fits.then_some(Self {

@@ -408,7 +408,7 @@ async fn start_saga(
         priority,
         wait,
     } = args;
-    let id = id.unwrap_or_else(|| format!("{name}-{:016x}", rand::random::<u64>()));
+    let id = id.unwrap_or_else(|| format!("{name}-{:016x}", kvorum_platform::random::<u64>()));
     let input = input::value(&input, context.hex)?;
     let attributes = attributes.into_iter().collect();
     let start = SagaStart {

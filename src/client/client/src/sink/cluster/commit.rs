@@ -191,7 +191,7 @@ impl TargetTxn {
         let connection = &self.client.connection;
         let id = RequestId {
             seen_ts: self.ts,
-            unique: rand::random(),
+            unique: kvorum_platform::random(),
         };
         let mut until = connection.deadline.until()?;
         if !commit.read_ranges.is_empty() {

@@ -93,7 +93,7 @@ impl WorkflowEngine {
 
         // The query is a task that exists only in memory, for as long as this call waits. Its number is also the
         // query's id. The highest bit is set, which distinguishes it from the numbers of the workflow's other tasks.
-        let number = rand::random::<u64>() | FIRST_QUERY_ID;
+        let number = kvorum_platform::random::<u64>() | FIRST_QUERY_ID;
         let (answer, answered) = oneshot::channel();
         let id = number.into();
         let query = request.query.unwrap_or_default();

@@ -215,7 +215,7 @@ impl WorkflowEngine {
     ) -> (ProcessChange, TransitionEffects) {
         let pinned = cached.workflow.pinned_version();
         let now_ms = self.clock.now_ms();
-        let mut transition = cached.workflow.begin(now_ms, rand::random());
+        let mut transition = cached.workflow.begin(now_ms, kvorum_platform::random());
         let mut effects = TransitionEffects::default();
 
         // After an error, or if a pin must be recorded first, the transition is dropped, which undoes it.

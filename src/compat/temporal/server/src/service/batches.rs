@@ -18,7 +18,7 @@ pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     // The random id lets the engine recognize a repetition of this call.
-    let call_id = rand::random();
+    let call_id = kvorum_platform::random();
     let start = BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), call_id);
     call.router.batch(name, start).await
 }

@@ -211,7 +211,7 @@ impl TemporalCall {
 /// Gives a request a random id if it has none, so that this node's own retries take effect at most once.
 pub fn ensure_id(what: &str, id: &mut String) -> ApiResult<()> {
     if id.is_empty() {
-        *id = format!("{:032x}", rand::random::<u128>());
+        *id = format!("{:032x}", kvorum_platform::random::<u128>());
     }
     checks::length(what, id)
 }

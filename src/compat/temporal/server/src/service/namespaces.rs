@@ -122,7 +122,7 @@ pub async fn register(
     call.authorize(&request.namespace).await?;
     check_changelog_prefix(call, &request.namespace, request.data.get(CHANGELOG_PREFIX)).await?;
     let mut namespace = Namespace::register(&request)?;
-    namespace.registration_id = rand::random();
+    namespace.registration_id = kvorum_platform::random();
     change(
         call,
         &request.namespace,

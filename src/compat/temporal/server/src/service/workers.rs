@@ -66,7 +66,7 @@ async fn poll(call: &TemporalCall, request: PollRequest) -> ApiResult<Option<Dis
 
     let until = Instant::now() + Duration::from_millis(call.wait_ms(WORKER_LONG_POLL));
     let poll = TaskPoll {
-        id: rand::random(),
+        id: kvorum_platform::random(),
         queue,
         identities: vec![identity],
         wait_ms: 0,

@@ -178,7 +178,7 @@ async fn new_manifest(
     entries: &[BackupEntry],
     options: BackupOptions,
 ) -> Result<Manifest> {
-    let series = series_of(entries).unwrap_or_else(rand::random);
+    let series = series_of(entries).unwrap_or_else(kvorum_platform::random);
 
     // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
     // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs

@@ -74,7 +74,7 @@ pub async fn create(
     request: rpc::CreateNexusEndpointRequest,
 ) -> ApiResult<rpc::CreateNexusEndpointResponse> {
     let create = EndpointChange::Create(authorize_and_check(call, request.spec).await?);
-    let id = derived_uuid(&rand::random::<u128>().to_string());
+    let id = derived_uuid(&kvorum_platform::random::<u128>().to_string());
     Ok(rpc::CreateNexusEndpointResponse {
         endpoint: change(call, id, create).await?,
     })
