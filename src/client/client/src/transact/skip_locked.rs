@@ -62,7 +62,7 @@ impl Txn {
             let max_keys = limit - rows.len();
             let (keys, next) = reader
                 .client
-                .lock_page(range, options.reverse, max_keys, reader.locks.owner)
+                .lock_page(range, options.reverse, max_keys, reader.locks.owner())
                 .await?;
             rest.extend(next);
             if keys.is_empty() {

@@ -456,7 +456,7 @@ impl Txn {
         // its locks. After a commit, the next attempt gets a new owner, and thus a new id.
         let id = RequestId {
             seen_ts: Timestamp(commit.start_ts),
-            unique: reader.locks.owner,
+            unique: reader.locks.owner(),
         };
         let result = reader
             .client

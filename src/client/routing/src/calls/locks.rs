@@ -10,7 +10,7 @@
 //! because its commit can fail. A transaction that uses such a value must make it a condition of its own commit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -117,8 +117,7 @@ impl HeldLockState {
 /// The locks of a transaction. A retry may keep them.
 pub struct HeldLocks {
     connection: Connection,
-    /// The unique part of the commit's id.
-    pub owner: u128,
+    owner: OnceLock<u128>,
     /// The lock of each of these keys extends over a range.
     ranges: BTreeMap<Bytes, KeyRange>,
     is_retry: bool,
@@ -143,12 +142,20 @@ impl HeldLocks {
 
     fn for_first_attempt(connection: Connection) -> Self {
         Self {
-            owner: connection.shared.observed.unique(),
+            owner: OnceLock::new(),
             connection,
             ranges: BTreeMap::new(),
             is_retry: false,
             state: Mutex::default(),
         }
+    }
+
+    /// Returns the number under which the locks are held, which is also the unique part of the commit's id. It is drawn at
+    /// its first use, so that the copies of a process that was cloned before then commit separately.
+    pub fn owner(&self) -> u128 {
+        *self
+            .owner
+            .get_or_init(|| self.connection.shared.observed.unique())
     }
 
     /// Waits for the locks of a prefix of `keys`, and reads these keys. The prefix has at least one key, and ends at the
@@ -404,7 +411,7 @@ impl HeldLocks {
     }
 
     fn request(&self, keys: &[Bytes], action: Action, round: u32) -> v1::LockRequest {
-        let owner = Bytes::copy_from_slice(&self.owner.to_be_bytes());
+        let owner = Bytes::copy_from_slice(&self.owner().to_be_bytes());
         v1::LockRequest {
             keys: keys.to_vec(),
             owner,

@@ -68,6 +68,24 @@ async fn transactions_over_several_shards_commit_at_one_timestamp() {
 }
 
 #[tokio::test]
+async fn the_id_of_a_transaction_without_locks_is_drawn_at_its_commit() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    let outer = client.transact(async |txn| {
+        txn.get("apple").await?;
+        client
+            .transact(async |inner| inner.put("kiwi", "1"))
+            .await?;
+        txn.put("apple", "1")
+    });
+    outer.await.expect("committed");
+
+    // The unique part begins with a counter.
+    let state = cluster.state.lock();
+    assert!(state.commits[0].id.unique < state.commits[1].id.unique);
+}
+
+#[tokio::test]
 async fn the_first_read_determines_the_start_timestamp() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
