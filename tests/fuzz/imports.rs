@@ -23,7 +23,7 @@ pub fn imports(data: &[u8]) -> bool {
                 keeps_spaces: kind & 8 != 0,
             });
             let header = header::declared_delimiter(&mut input)
-                .and_then(|_| header::find(&mut input, Some("id"), &dialects));
+                .and_then(|_| header::find(&mut input, Some("id"), &dialects, None));
             let mut reader =
                 csv::CsvReader::new(header.map_or(dialects[0], |header| header.dialect));
             !records(|| reader.next(&mut input)).is_empty()

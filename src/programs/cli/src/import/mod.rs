@@ -62,13 +62,14 @@ If several records have the same key, the last one in the file wins. Importing a
 rows. Exported rows keep their expiries, and those that have expired are skipped. Empty lines are skipped.
 
 A file can be in UTF-8, or in UTF-16 with a byte order mark, and can have any line ends. The header of a CSV file is \
-the first row that has the column of --key, in upper or lower case.
+the first row that has the column of --key, in upper or lower case. Titles above it are skipped. If a line above it \
+can be a record, the import stops: correct --key, or set --header-line.
 
 With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
 over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
 
 With --from-temporal, the command copies namespaces, schedules, closed runs and running workflows. Stop Temporal's \
-workers and clients first.
+workers and clients first. After a finished import, it only compares Temporal with the copies, unless you add --again.
 
 An import from etcd or Temporal checks everything first. If it is interrupted, repeat the command.
 

@@ -142,6 +142,77 @@ fn the_key_column_identifies_the_header_and_its_separator() {
 }
 
 #[test]
+fn a_record_never_becomes_the_header() {
+    for text in [
+        "code,name\nAL,Alabama\nHI,Hawaii\nID,Idaho\nIL,Illinois\n",
+        "code,name\nID,Idaho\n",
+        "States\n\ncode;name\nAL;Alabama\n\nID;Idaho\nIL;Illinois\n",
+        "AL,Alabama\nID,Idaho\nIL,Illinois\n",
+        "code\nAL\nID\nIL\n",
+        "code\nAL\n\nID\nIL\n",
+        "code\nAL\nHI\nx,id\n",
+        "code,name,note\nAL,,\nID,Idaho,x\nIL,,\n",
+        "code,name,\nAL,Alabama,\nID,Idaho,x\nIL,Illinois,y\n",
+        "code,name\nAL,Alabama\nID,Idaho,x\nIL,Illinois,y\n",
+        "code,name\nID,Idaho,x\n",
+        ",name\n0,id\n1,fr\n",
+        "# code,name\nID,Idaho\nIL,Illinois\n",
+        "code,tags\nAL,x\nHI,a;id;b\nIL,c;d;e\n",
+        "code,note\nAL,\"see\n\nid,a,b\n1,2,3\n\"\n",
+        "id,name,\nid,Indonesia,x\nfr,France,y\n",
+        "id,\nID,Idaho\nIL,Illinois\n",
+    ] {
+        let found = read("a.csv --key id", text);
+        assert!(
+            matches!(&found[..], [Err(error)] if error.contains("--key") && error.contains("--header-line")),
+            "{text}: {found:?}"
+        );
+    }
+    assert_error(
+        "a.csv --key id",
+        "States\ncode,name\nID,Idaho\n",
+        &["line 2", "line 3 has \"id\"", "code, name"],
+    );
+}
+
+#[test]
+fn titles_are_skipped_if_they_are_unambiguous_or_the_header_is_given() {
+    let table = "id,a,b\n1,2,3\n";
+    let clean = records("a.csv --key id", table);
+    for titles in [
+        "Report\nSecond quarter\n",
+        "Report,,\n,,\n",
+        ",Report,\n",
+        "Orders, March\n",
+        "\"Open quote\n",
+        "# Exported: May 1, 2026\n# Source: shop\n",
+        "From:,Ada,\nTo:,Bob,\n",
+        "From,Ada\nTo,Bob\n\n",
+        "sep=,,\nReport\n",
+    ] {
+        assert_eq!(records("a.csv --key id", format!("{titles}{table}")), clean);
+    }
+    assert_eq!(records("a.csv --key id", "Report\n\nid\n1\n").len(), 1);
+    assert_eq!(records("a.csv --key id", "Report\nid,a\n").len(), 0);
+    assert_eq!(records("a.csv --key id", "sep=,id\n1,2\n").len(), 1);
+
+    let text = format!("sep=,\nx,id,z\n{}{table}", "4,5,6\n".repeat(60));
+    assert_eq!(records("a.csv --key id --header-line 63", &*text), clean);
+    assert_error(
+        "a.csv --key id --header-line 3",
+        &*text,
+        &["line 3", "4, 5, 6"],
+    );
+    assert_error(
+        "a.csv --key id --header-line 99",
+        &*text,
+        &["line 99", "missing"],
+    );
+    let text = "id,name,\nid,Indonesia,x\n";
+    assert_eq!(records("a.csv --key id --header-line 1", text).len(), 1);
+}
+
+#[test]
 fn errors_in_tables_name_their_cause_and_line() {
     for (content, parts) in [
         (&b"a;id;b,id,c\n"[..], &["',' or ';'", "--delimiter"][..]),
@@ -282,6 +353,25 @@ fn errors_in_json_name_their_cause_and_line() {
 }
 
 proptest! {
+    #[test]
+    fn a_table_with_a_complete_header_is_read_whole_or_refused(
+        width in 1..4_usize,
+        rows in prop::collection::vec(prop::collection::vec("(ID|x|y|)", 3), 1..8),
+        key in "(id|a|x)",
+    ) {
+        let mut text = ["a", "b", "c"][..width].join(",") + "\nfirst" + &",".repeat(width - 1);
+        for row in &rows {
+            text += &format!("\n{}", row[..width].join(","));
+        }
+        let found = read(&format!("a.csv --key {key}"), &*text);
+        if key == "a" {
+            let filled = rows.iter().filter(|row| !row[..width].concat().is_empty());
+            prop_assert_eq!(found.len(), 1 + filled.count(), "{}", text);
+        } else {
+            prop_assert!(matches!(&found[..], [Err(error)] if error.contains("--key")), "{}: {:?}", text, found);
+        }
+    }
+
     #[test]
     fn quoted_fields_are_read_back_exactly(
         fields in prop::collection::vec("[a;,\"\r\n\t ä]{0,4}", 1..5),

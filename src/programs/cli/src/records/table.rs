@@ -24,6 +24,10 @@ pub struct CsvArgs {
     /// separates the key column in the header]
     #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
     pub delimiter: Option<u8>,
+    /// The line of a CSV file on which the header begins. The lines above it are skipped. [default: the first line with
+    /// the key column, if only titles are above it]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub header_line: Option<u64>,
     /// Store a column of a CSV file as a number or bool, such as amount:number. An empty field becomes null. Repeat
     /// the option for more columns. [default: string]
     #[arg(long, value_name = "NAME:TYPE")]
@@ -45,6 +49,7 @@ impl CsvArgs {
     pub fn any_option(&self) -> Option<&'static str> {
         let options = [
             ("--delimiter", self.delimiter.is_some()),
+            ("--header-line", self.header_line.is_some()),
             ("--column", !self.column.is_empty()),
             ("--decimal-mark", self.decimal_mark.is_some()),
             ("--quotes", self.quotes.is_some()),
@@ -106,7 +111,7 @@ impl Table {
             keeps_spaces: options.keep_spaces,
         };
         let dialects: Vec<Dialect> = delimiters.iter().map(dialect).collect();
-        let header = header::find(input, args.key.as_deref(), &dialects)?;
+        let header = header::find(input, args.key.as_deref(), &dialects, options.header_line)?;
         if header.has_title {
             notes.add(
                 header.line,
