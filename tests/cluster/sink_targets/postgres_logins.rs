@@ -41,6 +41,54 @@ const CREATE_CERTIFICATES: &str = r#"
     ca -gencrl -crldays 1 -out root.crl
 "#;
 
+/// Continues [`CREATE_CERTIFICATES`] with certificates of version 3, and with revocation lists of version 2.
+const CREATE_LISTS: &str = r#"
+    printf 'basicConstraints=CA:false\nsubjectAltName=DNS:localhost\n' >server.ext
+    echo basicConstraints=CA:false >unnamed.ext
+    issue server db root -extfile server.ext
+    issue unnamed localhost root -extfile unnamed.ext
+    issue deep db ca -extfile server.ext
+    cp deep.crt alone.crt
+    cp deep.key alone.key
+    cat ca.crt >>deep.crt
+    cat ca.crt root.crt >bundle.crt
+    request other other -x509 -out other.crt
+
+    sed -i 's/^database=index/&\ncrlnumber=number/' ca.conf
+    echo 01 >number
+    list() {
+        local name=$1 issuer="-cert $2.crt -keyfile $2.key" revoked=$3
+        : >index
+        for certificate in $revoked; do ca $issuer -revoke "$certificate.crt"; done
+        ca $issuer -gencrl -crldays 1 -out "$name.crl" "${@:4}"
+    }
+    list clean root ''
+    list revoking root 'server unnamed ca'
+    list expired root '' -crl_lastupdate 20200101000000Z -crl_nextupdate 20200201000000Z
+    list future root '' -crl_lastupdate 20900101000000Z -crl_nextupdate 20900201000000Z
+    list other other ''
+    list forged foreign ''
+    list of-ca ca ''
+    cat clean.crl of-ca.crl >chain.crl
+    cat revoking.crl of-ca.crl >without-ca.crl
+    cat clean.crl revoking.crl >old-and-new.crl
+    for name in clean revoking expired other forged; do
+        mkdir "$name" && cp "$name.crl" "$name" && openssl rehash "$name"
+    done
+    mkdir empty .postgresql
+"#;
+
+/// Continues [`CREATE_CERTIFICATES`] with certificates that only `psql` accepts.
+const CREATE_UNSUPPORTED: &str = r#"
+    echo subjectAltName=DNS:localhost >server.ext
+    echo subjectAltName=DNS:127.0.0.1 >address.ext
+    issue sha512 db root -extfile server.ext -sha512
+    issue old-sha512 localhost root -sha512
+    issue marked localhost root -extfile ca.ext
+    issue address db root -extfile address.ext
+    request p521 localhost -x509 -out p521.crt -pkeyopt ec_paramgen_curve:P-521
+"#;
+
 /// The exact reason depends on the version of the certificate, and so on that of OpenSSL.
 const UNTRUSTED: &str = "invalid peer certificate";
 
@@ -73,9 +121,15 @@ impl Setup {
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).expect("changed");
     }
 
-    fn create_certificates(&self) {
+    /// `more` is a script that creates further files.
+    fn create_certificates(&self, more: &str) {
         let mut bash = Command::new("bash");
-        bash.args(["-eo", "pipefail", "-c", CREATE_CERTIFICATES]);
+        bash.args([
+            "-eo",
+            "pipefail",
+            "-c",
+            &[CREATE_CERTIFICATES, more].concat(),
+        ]);
         self.run(bash, &[]).expect("OpenSSL creates certificates");
     }
 
@@ -144,6 +198,15 @@ impl Setup {
         let has_reason = message.to_lowercase().contains(&reason.to_lowercase());
         assert!(has_reason, "{text}: {message}");
     }
+
+    /// Checks that only the sink refuses, and that it names its limit.
+    #[track_caller]
+    fn assert_limit(&self, text: &str, limit: &str) {
+        let [psql, sink] = self.connect(text, &[]);
+        assert_eq!(psql, Ok(()), "{text}");
+        let message = sink.expect_err(text);
+        assert!(message.contains(limit), "{text}: {message}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,7 +242,7 @@ async fn the_connection_strings_of_psql_work() {
     setup.assert_works(&format!("{url}?sslmode=disable"), &[]);
     setup.assert_works("postgres://postgres@localhost:PORT", &[]);
 
-    setup.create_certificates();
+    setup.create_certificates("");
     let rule = "hostssl all ada all scram-sha-256";
     setup.configure("self", rule).await;
     let service = format!("[shop]\nhost=localhost\nport={port}\nuser=ada\ndbname=postgres\n");
@@ -204,7 +267,7 @@ async fn the_connection_strings_of_psql_work() {
 #[ignore = "needs PostgreSQL and OpenSSL: run scripts/test --all"]
 async fn the_certificates_of_postgresqls_manual_are_verified_as_in_psql() {
     let mut setup = Setup::start().await;
-    setup.create_certificates();
+    setup.create_certificates("");
     let by_name = |rest: &str| format!("host=localhost port=PORT user=ada dbname=postgres {rest}");
     let by_address = |rest: &str| by_name(&format!("host=127.0.0.1 {rest}"));
     let full = |ca: &str| by_name(&format!("sslmode=verify-full sslrootcert={ca}.crt"));
@@ -250,4 +313,109 @@ async fn the_certificates_of_postgresqls_manual_are_verified_as_in_psql() {
         setup.configure(certificate, trust).await;
         setup.assert_refused(&text, reason);
     }
+}
+
+fn with_root(rest: &str) -> String {
+    format!(
+        "host=localhost port=PORT user=ada dbname=postgres sslmode=verify-full sslrootcert=root.crt {rest}"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and OpenSSL: run scripts/test --all"]
+async fn a_connection_needs_a_current_revocation_list_from_each_ca() {
+    let mut setup = Setup::start().await;
+    setup.create_certificates(CREATE_LISTS);
+    let trust = "hostssl all ada all trust";
+
+    setup.configure("server", trust).await;
+    for options in [
+        "sslmode=verify-full sslcrl=NAME.crl",
+        "sslmode=verify-ca host=127.0.0.1 sslcrldir=NAME",
+        "sslmode=require sslcrl=NAME.crl",
+    ] {
+        let with_list = |name| with_root(&options.replace("NAME", name));
+        setup.assert_works(&with_list("clean"), &[]);
+        for (name, reason) in [
+            ("revoking", "is revoked: give"),
+            ("expired", "list has expired"),
+            ("other", "has no revocation list"),
+            ("forged", "valid signature"),
+        ] {
+            setup.assert_refused(&with_list(name), reason);
+        }
+    }
+    for (options, reason) in [
+        ("sslcrl=future.crl", "not valid yet"),
+        ("sslcrldir=empty", "contains no revocation list"),
+        ("sslcrl=clean.crl host=127.0.0.1", "not valid for name"),
+        ("sslcrl=expired.crl sslmode=allow", "list has expired"),
+    ] {
+        setup.assert_refused(&with_root(options), reason);
+    }
+    // Of two lists from the same second, psql takes the first.
+    let [_, sink] = setup.connect(&with_root("sslcrl=old-and-new.crl"), &[]);
+    assert!(sink.unwrap_err().contains("is revoked: give"));
+    setup.assert_limit(&with_root("sslcrl=root.crl"), "crlnumber");
+    let default = setup.home.path().join(".postgresql/root.crl");
+    std::fs::copy(setup.home.path().join("expired.crl"), &default).unwrap();
+    setup.assert_refused(&with_root(""), "list has expired");
+    std::fs::remove_file(default).unwrap();
+
+    // The intermediate CA comes from the server, or from the trusted file.
+    for (certificate, trusted) in [("deep", "root"), ("alone", "bundle")] {
+        setup.configure(certificate, trust).await;
+        let with_list = |name| with_root(&format!("sslrootcert={trusted}.crt sslcrl={name}.crl"));
+        setup.assert_works(&with_list("chain"), &[]);
+        setup.assert_refused(&with_list("without-ca"), "is revoked: give");
+        setup.assert_refused(&with_list("of-ca"), "has no revocation list");
+        setup.assert_refused(&with_list("clean"), "has no revocation list");
+    }
+
+    // These certificates are accepted only by the sink's own rules. The server also allows connections without TLS.
+    setup.configure("unnamed", "host all ada all trust").await;
+    setup.assert_works(&with_root("sslcrl=clean.crl"), &[]);
+    setup.assert_refused(&with_root("sslcrl=revoking.crl"), "is revoked: give");
+    setup.assert_refused(
+        &with_root("sslrootcert=unnamed.crt sslcrl=clean.crl"),
+        "root CA",
+    );
+    setup.assert_limit(
+        &with_root("sslmode=prefer sslcrl=revoking.crl"),
+        "is revoked: give",
+    );
+    setup.configure("self", trust).await;
+    setup.assert_refused(
+        &with_root("sslrootcert=self.crt sslcrl=other.crl"),
+        "marked as a CA",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and OpenSSL: run scripts/test --all"]
+async fn errors_name_the_limits_that_psql_lacks() {
+    let mut setup = Setup::start().await;
+    setup.create_certificates(CREATE_UNSUPPORTED);
+    for (certificate, options, limit) in [
+        ("p521", "sslmode=prefer sslrootcert=p521.crt", "not P-521"),
+        ("sha512", "", "SHA-256 or SHA-384"),
+        ("old-sha512", "", "SHA-256 or SHA-384"),
+        ("marked", "sslmode=prefer", "CA:FALSE"),
+        ("address", "host=127.0.0.1", "subjectAltName=IP:127.0.0.1"),
+    ] {
+        setup.configure(certificate, "host all ada all trust").await;
+        setup.assert_limit(&with_root(options), limit);
+    }
+
+    // PostgreSQL 15 can't create such a hash. The sink gives up before the server would compare it.
+    let zeros = format!("{}=", "A".repeat(43));
+    let change = format!("ALTER USER ada PASSWORD 'SCRAM-SHA-256$100001:AAAA${zeros}:{zeros}'");
+    setup
+        .configure("direct", "hostssl all ada all scram-sha-256")
+        .await;
+    setup.server.sql(&change).await.unwrap();
+    setup.assert_refused(
+        &with_root("password=secret"),
+        "more than 100,000 SCRAM iterations",
+    );
 }

@@ -3,8 +3,10 @@
 //! tokio-postgres only gets one address at a time. Its own loop over the hosts has no timeout for the handshake, so one
 //! hung server would hide all others.
 
+mod limits;
 mod parameters;
 mod passfile;
+mod revocation;
 mod syntax;
 mod tls;
 mod verifier;
@@ -202,6 +204,7 @@ impl Server {
                 config.password(password);
             }
             match self.open(config, transport, sink).await {
+                Err(error) if error.message == limits::REVOKED => return Err(error),
                 Err(error) if error.kind == ErrorKind::Denied => refusals.push(error.message),
                 Ok(connection) if transport == Transport::Tls(Verification::None) => {
                     tracing::warn!(
@@ -225,11 +228,11 @@ impl Server {
         if let Transport::Tls(verification) = transport {
             let tls = MakeRustlsConnect::new(self.tls.client_config(verification)?);
             let opened = config.ssl_mode(SslMode::Require).connect(tls).await;
-            let (client, socket) = opened.map_err(|error| failure::convert(&error))?;
+            let (client, socket) = opened.map_err(|error| limits::convert(&error))?;
             Connection::start(client, socket, sink).await
         } else {
             let opened = config.ssl_mode(SslMode::Disable).connect(NoTls).await;
-            let (client, socket) = opened.map_err(|error| failure::convert(&error))?;
+            let (client, socket) = opened.map_err(|error| limits::convert(&error))?;
             Connection::start(client, socket, sink).await
         }
     }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use kvorum_tls::{TlsFiles, read_certificates, read_private_key, unusable};
 use kvorum_types::{Error, Result};
 use rustls::ClientConfig;
-use rustls::pki_types::CertificateRevocationListDer;
-use rustls::pki_types::pem::PemObject;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 
+use super::limits::KEYS;
 use super::parameters::Parameters;
+use super::revocation::read_lists;
 use super::verifier::{Trust, Verification, Verifier};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -147,7 +147,14 @@ impl TlsSettings {
             Some(path) => Trust::File(read_certificates(path)?),
             None => Trust::System(crate::system_roots()),
         };
-        let verifier = Verifier::new(verification, trust, &self.read_revocation_lists()?)?;
+        let lists = match verification {
+            Verification::None => Vec::new(),
+            _ => read_lists(
+                self.revocation_file.as_deref(),
+                self.revocation_directory.as_deref(),
+            )?,
+        };
+        let verifier = Verifier::new(verification, trust, lists)?;
         let versions = [(2, &TLS12), (3, &TLS13)]
             .into_iter()
             .filter(|(minor, _)| self.minor_versions.contains(minor))
@@ -173,29 +180,6 @@ impl TlsSettings {
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(config)
     }
-
-    fn read_revocation_lists(&self) -> Result<Vec<CertificateRevocationListDer<'static>>> {
-        let mut paths = Vec::from_iter(self.revocation_file.clone());
-        if let Some(directory) = &self.revocation_directory {
-            let unreadable = |error| unusable(directory, error);
-            for entry in directory.read_dir().map_err(unreadable)? {
-                paths.push(entry.map_err(unreadable)?.path());
-            }
-        }
-        let mut lists = Vec::new();
-        for path in paths.iter().filter(|path| !path.is_dir()) {
-            let found = CertificateRevocationListDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            lists.extend(found.map_err(|error| unusable(path, error))?);
-        }
-        match paths.first() {
-            Some(path) if lists.is_empty() => Err(unusable(
-                path,
-                "it contains no revocation list in PEM format",
-            )),
-            _ => Ok(lists),
-        }
-    }
 }
 
 /// Returns the files with the client's certificate and its key.
@@ -218,7 +202,7 @@ fn read_identity(certificate: &Path, key: &Path) -> Result<SingleCertAndKey> {
     let signer = kvorum_tls::provider()
         .key_provider
         .load_private_key(read_private_key(key)?)
-        .map_err(|error| unusable(key, error))?;
+        .map_err(|error| unusable(key, format!("{error}. The key must be {KEYS}")))?;
     let (_, own) = x509_parser::parse_x509_certificate(&chain[0])
         .map_err(|error| unusable(certificate, error))?;
     if signer

@@ -6,20 +6,26 @@
 //! - a certificate that is itself in the file, even if it is marked as a CA;
 //! - a certificate of X.509 version 1, which `openssl x509 -req` creates;
 //! - a host name in the common name, if the certificate has no alternative name of the same kind.
+//!
+//! With revocation lists, rustls must accept the chain as well.
 
 use std::net::IpAddr;
 
-use kvorum_types::{Error, Result};
+use kvorum_types::Result;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::oid_registry::OID_PKCS1_SHA1WITHRSA;
 use x509_parser::x509::{SubjectPublicKeyInfo, X509Version};
+
+use super::limits::Refusal;
+use super::revocation::{RevocationCheck, RevocationList};
 
 /// The most certificates that a server may send in addition to its own.
 const MAX_INTERMEDIATES: usize = 16;
@@ -45,49 +51,35 @@ pub enum Trust {
 pub struct Verifier {
     verification: Verification,
     trust: Trust,
-    /// The issuer and the serial number of each revoked certificate.
-    revoked: Vec<(Vec<u8>, Vec<u8>)>,
+    revocation: Option<RevocationCheck>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    /// The revocation lists are the user's own files, so their signatures are not checked.
     pub fn new(
         verification: Verification,
         trust: Trust,
-        revocation_lists: &[CertificateRevocationListDer<'_>],
+        lists: Vec<RevocationList>,
     ) -> Result<Self> {
-        let mut revoked = Vec::new();
-        for list in revocation_lists {
-            let (_, list) = x509_parser::parse_x509_crl(list).map_err(|error| {
-                Error::invalid(format!(
-                    "a revocation list of sslcrl or sslcrldir is malformed: {error}"
-                ))
-            })?;
-            let issuer = list.issuer().as_raw();
-            let entries = list.iter_revoked_certificates();
-            revoked.extend(entries.map(|entry| (issuer.to_vec(), entry.raw_serial().to_vec())));
-        }
+        let revocation = match &trust {
+            _ if lists.is_empty() => None,
+            Trust::System(roots) => Some(RevocationCheck::new(roots.clone(), Vec::new(), lists)?),
+            Trust::File(file) => {
+                let is_root =
+                    |der: &CertificateDer<'_>| parse(der).is_ok_and(|ca| is_self_issued(&ca));
+                let (own_roots, intermediates): (Vec<_>, _) =
+                    file.iter().cloned().partition(is_root);
+                let mut roots = RootCertStore::empty();
+                roots.add_parsable_certificates(own_roots);
+                Some(RevocationCheck::new(roots, intermediates, lists)?)
+            }
+        };
         Ok(Self {
             verification,
             trust,
-            revoked,
+            revocation,
             algorithms: kvorum_tls::provider().signature_verification_algorithms,
         })
-    }
-
-    fn check_revocation<'c>(
-        &self,
-        chain: impl IntoIterator<Item = &'c X509Certificate<'c>>,
-    ) -> TlsResult<()> {
-        for certificate in chain {
-            if self.revoked.iter().any(|(issuer, serial)| {
-                issuer == certificate.issuer().as_raw() && serial == certificate.raw_serial()
-            }) {
-                return Err(CertificateError::Revoked.into());
-            }
-        }
-        Ok(())
     }
 }
 
@@ -116,11 +108,16 @@ impl ServerCertVerifier for Verifier {
             let verified = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
                 verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)
             });
-            // For a self-signed certificate, rustls would blame its form, although it only needs to be trusted.
-            if verified.is_err() && own.issuer().as_raw() == own.subject().as_raw() {
-                return Err(CertificateError::UnknownIssuer.into());
+            match verified {
+                // For a self-signed certificate, rustls would blame its form, although it only needs to be trusted.
+                Err(_) if is_self_issued(&own) => Err(CertificateError::UnknownIssuer.into()),
+                Err(_) if own.is_ca() => Err(Refusal::ca_as_server().into()),
+                Err(rustls::Error::InvalidCertificate(
+                    CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                    | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+                )) => Err(Refusal::signature().into()),
+                verified => verified,
             }
-            verified
         };
 
         let mut may_use_common_name = false;
@@ -134,7 +131,9 @@ impl ServerCertVerifier for Verifier {
                     check_validity(&own, now)?;
                 } else if own.version() == X509Version::V1 {
                     check_validity(&own, now)?;
-                    issuers.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+                    if issuers.is_none() {
+                        return Err(explain_missing_issuer(&own, &sent, &trusted));
+                    }
                 } else {
                     let mut roots = RootCertStore::empty();
                     roots.add_parsable_certificates(file.iter().cloned());
@@ -142,17 +141,22 @@ impl ServerCertVerifier for Verifier {
                 }
                 // rustls doesn't apply name constraints to the common name, so it needs issuers without any.
                 may_use_common_name = is_listed || issuers.is_some();
-                self.check_revocation(issuers.into_iter().flatten())?;
             }
         }
-        self.check_revocation(sent.iter().chain([&own]))?;
+        if let Some(revocation) = &self.revocation {
+            revocation.check(end_entity, intermediates, name, now)?;
+        }
 
         if self.verification == Verification::Full {
-            if may_use_common_name && !has_alternative_name(&own, name) {
-                check_common_name(&own, name)?;
+            let verified = if may_use_common_name && !has_alternative_name(&own, name) {
+                check_common_name(&own, name)
             } else {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)
+            };
+            if verified.is_err() && has_address_as_dns_name(&own, name) {
+                return Err(Refusal::address_as_name(&name.to_str()).into());
             }
+            verified?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -207,6 +211,10 @@ fn public_key<'c>(der: &'c CertificateDer<'_>) -> TlsResult<SubjectPublicKeyInfo
     Ok(parse(der)?.tbs_certificate.subject_pki)
 }
 
+fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.issuer().as_raw() == certificate.subject().as_raw()
+}
+
 fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> TlsResult<()> {
     let validity = certificate.validity();
     let now_s = now.as_secs().cast_signed();
@@ -246,6 +254,32 @@ fn find_issuers<'c>(
     None
 }
 
+/// Returns the error for a certificate for which [`find_issuers`] has found no chain.
+fn explain_missing_issuer(
+    own: &X509Certificate<'_>,
+    sent: &[X509Certificate<'_>],
+    trusted: &[X509Certificate<'_>],
+) -> rustls::Error {
+    let is_unsupported = |certificate: &X509Certificate<'_>| {
+        let mut issuers = sent.iter().chain(trusted);
+        issuers.any(|issuer| {
+            issuer.subject().as_raw() == certificate.issuer().as_raw()
+                && (certificate.signature_algorithm.algorithm == OID_PKCS1_SHA1WITHRSA
+                    || certificate.verify_signature(Some(issuer.public_key()))
+                        == Err(X509Error::SignatureUnsupportedAlgorithm))
+        })
+    };
+    if is_unsupported(own)
+        || sent
+            .iter()
+            .any(|ca| !is_self_issued(ca) && is_unsupported(ca))
+    {
+        Refusal::signature().into()
+    } else {
+        CertificateError::UnknownIssuer.into()
+    }
+}
+
 /// Returns whether the extensions of a certificate allow it to issue certificates for any server, through `depth`
 /// intermediate CAs.
 fn may_issue(issuer: &X509Certificate<'_>, depth: usize) -> bool {
@@ -273,6 +307,16 @@ fn has_alternative_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>
         Ok(names) => names.is_some_and(|names| names.value.general_names.iter().any(is_same_kind)),
         Err(_) => true,
     }
+}
+
+fn has_address_as_dns_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
+    let (ServerName::IpAddress(_), Ok(Some(names))) =
+        (name, certificate.subject_alternative_name())
+    else {
+        return false;
+    };
+    let mut names = names.value.general_names.iter();
+    names.any(|other| matches!(other, GeneralName::DNSName(text) if *text == name.to_str()))
 }
 
 fn check_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> TlsResult<()> {
