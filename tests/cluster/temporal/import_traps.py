@@ -67,7 +67,9 @@ async def settings_and_closed_runs(t, k):
 
     await k.respond(await k.poll(), complete())
     await k.on_workflow("Delete")
-    assert (await t.run_import())["copied_earlier"] and not await t.is_copied(), "nothing runs twice"
+    report = await t.run_import(exit_code=1)
+    assert report["copied_earlier"] and "--again" in reasons(report["obstacles"])["main"], report
+    assert not await t.is_copied(), "nothing runs twice"
 
 
 @scenario

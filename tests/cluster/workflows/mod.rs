@@ -3,6 +3,7 @@
 
 mod coverage;
 mod elasticity;
+mod imports;
 mod lists;
 mod nexus;
 mod queues;

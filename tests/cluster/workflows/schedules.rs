@@ -13,7 +13,7 @@ use kvorum_temporal_server::api::{normal_queue, service as rpc};
 use super::{QUEUE, TemporalConnection};
 use crate::support::{Cluster, WITH_TEMPORAL, eventually};
 
-fn every_second() -> Schedule {
+pub fn every_second() -> Schedule {
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: "w".to_owned(),
         workflow_type: Some(WorkflowType {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::phase::MISSING;
 use crate::{ImportedNamespace, TemporalImport, TemporalSource};
 use kvorum_command::context::{CliContext, check_address};
 use kvorum_command::exit::{CliError, Exit};
@@ -37,6 +38,10 @@ pub struct TemporalSourceArgs {
     /// Import the rest even if some workflows or schedules can't be moved.
     #[arg(long, requires = "from_temporal")]
     skip_unmovable: bool,
+    /// After an earlier import, copy the workflows and schedules that kvorum lacks. A workflow that has finished in
+    /// kvorum, and has been deleted there, then runs a second time.
+    #[arg(long, requires = "from_temporal")]
+    again: bool,
     /// The certificate of Temporal's CA. With this option, the connection uses TLS. An API key is read from KVORUM_TEMPORAL_API_KEY.
     #[arg(long, value_name = "FILE", requires = "from_temporal")]
     temporal_ca: Option<PathBuf>,
@@ -125,10 +130,16 @@ impl ImportSource for TemporalSourceArgs {
 
         // Look for obstacles before anything is written.
         let client = context.client().await?;
-        let mut import =
-            TemporalImport::check(source, client, self.namespace, retry_timeout, &show)
-                .await
-                .map_err(|error| ImportState::Checked.explain(error))?;
+        let mut import = TemporalImport::check(
+            source,
+            client,
+            self.namespace,
+            self.again,
+            retry_timeout,
+            &show,
+        )
+        .await
+        .map_err(|error| ImportState::Checked.explain(error))?;
 
         let state = if self.check {
             ImportState::Checked
@@ -184,23 +195,28 @@ fn is_movable(import: &TemporalImport<'_>) -> bool {
 }
 
 fn describe(report: &ImportedNamespace) -> Text {
-    let name = &report.namespace;
-    let summary = match (
-        report.open_runs,
-        report.closed_runs,
-        report.schedules,
-        report.worker_deployments,
-    ) {
-        (Some(open), Some(closed), Some(schedules), Some(deployments)) => {
-            format!(
-                "{name}: {open} open runs, {closed} closed runs, {schedules} schedules, {deployments} worker deployments"
-            )
-        }
-        _ => format!(
-            "{name}: copied by an earlier command; later changes in Temporal are not copied"
-        ),
-    };
-    let mut text = Text::from(summary);
+    let ImportedNamespace {
+        namespace,
+        open_runs,
+        closed_runs,
+        schedules,
+        worker_deployments,
+        ..
+    } = report;
+    let mut text = Text::from(format!(
+        "{namespace}: {open_runs} open runs, {closed_runs} closed runs, {schedules} schedules, {worker_deployments} \
+         worker deployments"
+    ));
+    if report.copied_earlier {
+        text.push("  an earlier command has copied this namespace, so this one only compares it with Temporal".to_owned());
+    }
+    if report
+        .obstacles
+        .iter()
+        .any(|finding| finding.reason == MISSING)
+    {
+        text.push("  with --again, workflows that have finished in kvorum, and have been deleted there, run a second time".to_owned());
+    }
     for (label, findings) in [
         ("warning", &report.warnings),
         ("not movable", &report.obstacles),

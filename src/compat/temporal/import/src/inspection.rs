@@ -24,6 +24,9 @@ use kvorum_temporal_workflow::time::unix_ms;
 /// A description must fit into the request that sends it to kvorum.
 const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;
 
+/// A schedule's identity consists of this prefix, its namespace, a hyphen and its id.
+pub const SCHEDULER_IDENTITY: &str = "temporal-scheduler-";
+
 /// Checks the description of an open run.
 #[allow(
     deprecated,
@@ -163,9 +166,8 @@ impl HistoryInspection {
 /// After copying, the import looks for new events in Temporal. If one is of this kind, the namespace is still in use.
 pub fn shows_use(event: &HistoryEvent) -> bool {
     use EventType::*;
-    let is_client = |identity: &str| {
-        identity != "history-service" && !identity.starts_with("temporal-scheduler-")
-    };
+    let is_client =
+        |identity: &str| identity != "history-service" && !identity.starts_with(SCHEDULER_IDENTITY);
     match &event.attributes {
         Some(Event::WorkflowExecutionStartedEventAttributes(started)) => {
             started.continued_execution_run_id.is_empty() && is_client(&started.identity)

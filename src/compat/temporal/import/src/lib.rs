@@ -6,11 +6,13 @@
 //! release   writes the worker deployments, and lets the open runs and the schedules continue; until then, they are held
 //! ```
 //!
-//! The cluster stores all progress: the phase in the data of each namespace, and the copied events in each run.
+//! The cluster stores all progress: the phase in the data of each namespace, and the copied events in each run. After
+//! a release, a later command compares the source with the copies, and copies what they lack only on request.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod phase;
 mod report;
 
 mod source;
@@ -19,6 +21,7 @@ mod target;
 mod inspection;
 mod known;
 
+mod moved;
 mod runs;
 mod skipped;
 
@@ -47,11 +50,13 @@ pub struct TemporalImport<'p> {
 }
 
 impl<'p> TemporalImport<'p> {
-    /// Checks the namespaces `names`, or all if there are none. Writes nothing.
+    /// Checks the namespaces `names`, or all if there are none. Writes nothing. `again` allows copying into namespaces
+    /// whose copies an earlier command has released.
     pub async fn check(
         source: TemporalSource,
         client: Client,
         mut names: Vec<String>,
+        again: bool,
         retry_timeout: Duration,
         progress: StepProgress<'p>,
     ) -> Result<Self> {
@@ -65,7 +70,8 @@ impl<'p> TemporalImport<'p> {
         for name in names {
             let target = TargetNamespace::new(client.clone(), &name, retry_timeout);
             let namespace =
-                NamespaceImport::check(source.in_namespace(&name), target, runs, progress).await?;
+                NamespaceImport::check(source.in_namespace(&name), target, again, runs, progress)
+                    .await?;
             runs += namespace.known_runs();
             namespaces.push(namespace);
         }

@@ -17,7 +17,8 @@
 //!    schedules, and deletes the held copies that must not be released.
 //! 4. `release` stores the deployments, and lets the held copies run.
 //!
-//! After an interruption, the next command begins at step 1. If the stored phase is "releasing", only step 4 is left.
+//! After an interruption, the next command begins at step 1. From the phase "releasing" on, a visit first
+//! compares the original with its copy, and steps 2 and 3 need `--again`: see [`ImportMode`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +27,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::deployments::read_deployments;
 use crate::known::KnownWorkflow;
+use crate::phase::{ImportMode, PHASE_PREFIX, Phase};
 use crate::report::{CopyResult, ImportedNamespace, StepProgress};
 use crate::runs::RunCopier;
 use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
-use crate::settings::{merged_settings, update_to};
+use crate::settings::{additions, merged_settings};
 use crate::source::TemporalSource;
 use crate::target::TargetNamespace;
 use crate::tuning::{CONCURRENT_WORKFLOWS, LIST_DELAY, MAX_COMPARISONS};
@@ -40,36 +42,8 @@ use kvorum_temporal_workflow::api::{operator, service as rpc};
 use kvorum_temporal_workflow::deployment::DeploymentRequest;
 use kvorum_types::Error;
 
-/// In the data of a namespace, this prefix and the id of the original form the key for the phase of the import.
-const PHASE_PREFIX: &str = "kvorum.import.";
-
 /// The limit for all namespaces of a command. Each run needs about 1 KiB of memory.
 const MAX_RUNS: usize = 2_000_000;
-
-/// How far an import has come. The namespace stores this, so that a later command can continue the import.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Copying,
-    /// From this phase on, workflows may have continued in kvorum, so nothing must be copied again.
-    Releasing,
-    Finished,
-}
-
-impl Phase {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::Releasing => "releasing",
-            Self::Finished => "finished",
-        }
-    }
-
-    fn from_name(name: &str) -> Option<Self> {
-        [Self::Copying, Self::Releasing, Self::Finished]
-            .into_iter()
-            .find(|phase| phase.name() == name)
-    }
-}
 
 /// What a pass over the workflows has shown about the source.
 enum SourceUse {
@@ -98,8 +72,6 @@ pub struct NamespaceImport<'p> {
     copier: RunCopier,
     progress: StepProgress<'p>,
     phase_key: String,
-    /// The phase that earlier commands have reached. `None` if there were none.
-    earlier_phase: Option<Phase>,
     /// The number of runs in the namespaces that this command has checked before this one.
     other_runs: usize,
     workflows: BTreeMap<String, KnownWorkflow>,
@@ -114,6 +86,7 @@ impl<'p> NamespaceImport<'p> {
     pub async fn check(
         source: TemporalSource,
         target: TargetNamespace,
+        again: bool,
         other_runs: usize,
         progress: StepProgress<'p>,
     ) -> CopyResult<Self> {
@@ -146,24 +119,12 @@ impl<'p> NamespaceImport<'p> {
                 ))
             })?;
 
-        for (key, phase) in &settings.data {
-            if key.starts_with(PHASE_PREFIX) && *key != phase_key && phase != Phase::Finished.name()
-            {
-                return Err(Error::invalid(format!(
-                    "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
-                ))
-                .into());
-            }
-        }
-
-        let earlier_phase = settings
-            .data
-            .get(&phase_key)
-            .and_then(|name| Phase::from_name(name));
+        let mode = ImportMode::select(&settings, &phase_key, again)?;
         let copier = RunCopier {
             source,
             target,
             settings,
+            mode,
             began_ms: wall_time_ms(),
             is_trial: true,
         };
@@ -172,7 +133,6 @@ impl<'p> NamespaceImport<'p> {
             copier,
             progress,
             phase_key,
-            earlier_phase,
             other_runs,
             workflows: BTreeMap::new(),
             schedules: BTreeMap::new(),
@@ -180,12 +140,14 @@ impl<'p> NamespaceImport<'p> {
             skipped,
         };
 
-        if !import.is_copied() {
-            import.visit_workflows("checking").await?;
-            import.visit_schedules().await?;
-            import.visit_deployments().await?;
-            import.find_skipped().await?;
+        // Without a copy, this is the only pass, so the lists must show all earlier changes.
+        if !mode.copies() {
+            sleep(LIST_DELAY).await;
         }
+        import.visit_workflows("checking").await?;
+        import.visit_schedules().await?;
+        import.visit_deployments().await?;
+        import.find_skipped().await?;
         Ok(import)
     }
 
@@ -194,11 +156,6 @@ impl<'p> NamespaceImport<'p> {
             .values()
             .map(|known| known.open_runs() + known.closed_runs())
             .sum()
-    }
-
-    /// Whether an earlier command has finished copying.
-    fn is_copied(&self) -> bool {
-        matches!(self.earlier_phase, Some(Phase::Releasing | Phase::Finished))
     }
 
     /// Adds the work and the settings that the import doesn't copy to the report.
@@ -223,10 +180,12 @@ impl<'p> NamespaceImport<'p> {
     }
 
     pub async fn copy(&mut self) -> CopyResult<()> {
-        if self.is_copied() {
-            return Ok(());
-        }
         self.store_settings().await?;
+        match self.copier.mode {
+            ImportMode::First => self.store_phase(Phase::Copying).await?,
+            ImportMode::Again => self.store_phase(Phase::CopyingAgain).await?,
+            ImportMode::Verify => return Ok(()),
+        }
         self.copier.is_trial = false;
         self.visit_workflows("copying").await?;
         Ok(())
@@ -234,7 +193,7 @@ impl<'p> NamespaceImport<'p> {
 
     /// Copies the schedules, and the workflows that have changed since [`copy`](Self::copy).
     pub async fn compare(&mut self) -> CopyResult<()> {
-        if self.is_copied() {
+        if !self.copier.mode.copies() {
             return Ok(());
         }
 
@@ -265,11 +224,14 @@ impl<'p> NamespaceImport<'p> {
         let RunCopier {
             target, settings, ..
         } = &self.copier;
-        if target.settings().await?.is_none() {
-            target
-                .change(NamespaceChange::Register(settings.clone()))
-                .await?;
-        }
+        let existing = match target.settings().await? {
+            Some(existing) => existing,
+            None => {
+                target
+                    .change(NamespaceChange::Register(settings.clone()))
+                    .await?
+            }
+        };
 
         let attributes = settings.list_search_attributes().custom_attributes;
         if !attributes.is_empty() {
@@ -278,9 +240,9 @@ impl<'p> NamespaceImport<'p> {
                 .await?;
         }
 
-        let update = Box::new(Proto(update_to(settings)));
+        let update = Box::new(Proto(additions(settings, &existing)));
         target.change(NamespaceChange::Update(update)).await?;
-        self.store_phase(Phase::Copying).await
+        Ok(())
     }
 
     async fn store_phase(&self, phase: Phase) -> CopyResult<()> {
@@ -402,8 +364,13 @@ impl<'p> NamespaceImport<'p> {
             .await?
             .map(|settings| settings.deployments)
             .unwrap_or_default();
-        self.deployments =
-            read_deployments(&self.copier.source, existing, &mut self.skipped).await?;
+        self.deployments = read_deployments(
+            &self.copier.source,
+            self.copier.mode,
+            existing,
+            &mut self.skipped,
+        )
+        .await?;
         Ok(())
     }
 
@@ -440,20 +407,24 @@ impl<'p> NamespaceImport<'p> {
 
     /// Stores the deployments, and lets the held runs and schedules continue.
     pub async fn release(&self) -> CopyResult<()> {
-        if self.earlier_phase == Some(Phase::Finished) {
-            return Ok(());
-        }
-
         // Deployments can't be held, so they are written last. A released run needs them to route its tasks.
-        for request in &self.deployments {
-            self.copier.target.add_deployment(request.clone()).await?;
+        if self.copier.mode.copies() {
+            for request in &self.deployments {
+                self.copier.target.add_deployment(request.clone()).await?;
+            }
         }
         self.store_phase(Phase::Releasing).await?;
 
         let RunCopier {
             target, settings, ..
         } = &self.copier;
-        let ids = target.open_workflow_ids(settings).await?;
+        // An earlier command may have left held copies that are outdated by now. They stay held.
+        let mut ids = target.open_workflow_ids(settings).await?;
+        ids.retain(|id| {
+            self.workflows
+                .get(id)
+                .is_none_or(|known| known.obstacle.is_none())
+        });
         let releases = ids
             .iter()
             .map(|id| target.workflow::<()>(id, WorkflowCall::Release));
@@ -464,21 +435,18 @@ impl<'p> NamespaceImport<'p> {
         )
         .await?;
         for id in target.schedule_ids(settings).await? {
-            target.schedule::<()>(&id, ScheduleCall::Release).await?;
+            if self
+                .schedules
+                .get(&id)
+                .is_none_or(ScheduleOutcome::is_movable)
+            {
+                target.schedule::<()>(&id, ScheduleCall::Release).await?;
+            }
         }
         self.store_phase(Phase::Finished).await
     }
 
     pub fn report(&self) -> ImportedNamespace {
-        let namespace = self.copier.settings.name.clone();
-        if self.is_copied() {
-            return ImportedNamespace {
-                namespace,
-                copied_earlier: true,
-                ..Default::default()
-            };
-        }
-
         let mut report = self.skipped.clone();
         for (id, known) in &self.workflows {
             let warnings = known.closed_warnings.iter().chain(&known.warnings);
@@ -515,10 +483,11 @@ impl<'p> NamespaceImport<'p> {
             .filter(|outcome| outcome.is_movable())
             .count();
         ImportedNamespace {
-            open_runs: Some(open_runs),
-            closed_runs: Some(closed_runs),
-            schedules: Some(schedules),
-            worker_deployments: Some(self.deployments.len()),
+            copied_earlier: !self.copier.mode.copies(),
+            open_runs,
+            closed_runs,
+            schedules,
+            worker_deployments: self.deployments.len(),
             ..report
         }
     }

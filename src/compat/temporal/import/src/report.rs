@@ -11,12 +11,12 @@ pub type StepProgress<'p> = &'p (dyn Fn(&str, usize, Option<usize>) + Sync);
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ImportedNamespace {
     pub namespace: String,
-    /// Whether an earlier command has finished the copy. The numbers are then unknown.
+    /// Whether an earlier command has made the copy, so that this one only compares it with the source.
     pub copied_earlier: bool,
-    pub open_runs: Option<usize>,
-    pub closed_runs: Option<usize>,
-    pub schedules: Option<usize>,
-    pub worker_deployments: Option<usize>,
+    pub open_runs: usize,
+    pub closed_runs: usize,
+    pub schedules: usize,
+    pub worker_deployments: usize,
     /// The work that stays in the source.
     pub obstacles: Vec<ImportFinding>,
     /// The settings and details that are not copied.

@@ -10,6 +10,7 @@
 //! list all runs of the source, and add each to the `known` of its workflow id
 //! visit each workflow id that needs it:
 //!     add the source's latest run, and those of its predecessors that the list has missed
+//!     after an earlier release, stop here if the workflow has moved already
 //!     read the target's `progress`
 //!     copy each unfinished run, or in a trial, rebuild only the open one
 //!     if the workflow can't be moved, store the reason in `known.obstacle`
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 
 use crate::inspection::{HistoryInspection, check_description, shows_use};
 use crate::known::{CopiedRun, KnownWorkflow};
+use crate::phase::ImportMode;
 use crate::report::{CopyError, CopyResult};
 use crate::source::{SourcePages, SourceRun, TemporalSource};
 use crate::target::TargetNamespace;
@@ -53,6 +55,7 @@ pub struct RunCopier {
     pub target: TargetNamespace,
     /// The settings that the namespace has after the import.
     pub settings: Namespace,
+    pub mode: ImportMode,
     /// When the command began.
     pub began_ms: u64,
     /// Whether open runs are only rebuilt in memory.
@@ -89,6 +92,10 @@ impl RunCopier {
         known.record_latest(latest.as_ref());
         if let Some(latest) = &latest {
             self.add_chain(latest, known).await?;
+        }
+
+        if self.mode.follows_release() && self.has_moved(id, known).await? {
+            return Ok(());
         }
 
         let progress = self.progress(id, known).await?;
@@ -186,7 +193,7 @@ impl RunCopier {
             // `is_begun` means that the target holds this run, so the copy continues it. If the target has the run
             // without holding it, an earlier command has finished it.
             let is_begun = run_id == progress.run_id && progress.is_held;
-            if !is_begun && self.target.has_run(id, &run_id).await? {
+            if !is_begun && self.target.describe(id, &run_id).await?.is_some() {
                 known.record_copy(&run_id, true);
                 continue;
             }

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 use crate::known::KnownWorkflow;
+use crate::phase::MISSING;
 use crate::report::{CopyError, CopyResult};
 use crate::runs::RunCopier;
 use crate::source::{SourcePages, TemporalSource};
@@ -35,7 +36,7 @@ use kvorum_temporal_workflow::api::schedule::ScheduleInfo;
 use kvorum_temporal_workflow::api::{is_open, service as rpc};
 use kvorum_temporal_workflow::attributes::{SCHEDULED_BY_ID, format_second};
 use kvorum_temporal_workflow::time::{optional_unix_ms, unix_ms};
-use kvorum_temporal_workflow::{ApiResult, ignore_not_found};
+use kvorum_temporal_workflow::{ApiResult, Proto, ignore_not_found};
 
 /// In place of a run id, stands for the latest run of a workflow.
 const LATEST_RUN: &str = "";
@@ -90,8 +91,12 @@ pub async fn visit_schedule(
     // A schedule with this id may exist in the target. If it is *held*, it is an earlier copy that the import has not
     // released, and may be replaced. The reply is `None` if the target has no such schedule.
     let is_held: Option<bool> = target.schedule(id, ScheduleCall::IsHeld).await?;
-    let is_taken = is_held == Some(false);
-    if is_taken {
+    let may_write = copier.mode.copies() && is_held != Some(false);
+    if !may_write {
+        if copier.mode.follows_release() {
+            compare_with_copy(copier, id, &record).await?;
+            return Ok(Some(0));
+        }
         return Err(CopyError::Unmovable(
             "kvorum has another schedule with this id: delete it".to_owned(),
         ));
@@ -107,6 +112,31 @@ pub async fn visit_schedule(
             .await?;
     }
     Ok(Some(info.buffer_size))
+}
+
+/// Fails unless the target has the schedule with the same definition. Its copy must stay, because it may be running.
+async fn compare_with_copy(
+    copier: &RunCopier,
+    id: &str,
+    original: &ScheduleRecord,
+) -> CopyResult<()> {
+    let Some(Proto(copy)) = copier.target.schedule(id, ScheduleCall::Describe).await? else {
+        return Err(CopyError::Unmovable(MISSING.to_owned()));
+    };
+    let definition = |description: rpc::DescribeScheduleResponse| {
+        let mut schedule = description.schedule.unwrap_or_default();
+        // Each server counts its own actions.
+        schedule.state.get_or_insert_default().remaining_actions = 0;
+        (schedule, description.memo, description.search_attributes)
+    };
+    if definition(original.describe(copier.began_ms)) != definition(copy) {
+        return Err(CopyError::Unmovable(
+            "it differs from its copy in kvorum. To keep the copy, delete the original. To replace the copy, delete it, \
+             and use --again"
+                .to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the ids of the workflows that the schedule `id` has started since the import began.

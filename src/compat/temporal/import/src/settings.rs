@@ -61,7 +61,13 @@ pub fn merged_settings(
     })?;
     settings.registration_id = rand::random();
     if let Some(existing) = existing {
-        settings = existing.updated(&update_to(&settings))?;
+        let update = additions(&settings, &existing);
+        let merged = existing.updated(&update)?;
+        for field in fields_not_taken(&settings, &merged) {
+            let reason = format!("its {field} is not copied, because kvorum has another one");
+            skipped.warn("namespace", &merged.name, reason);
+        }
+        settings = merged;
     }
 
     for (name, value_type) in BTreeMap::from_iter(attributes) {
@@ -81,20 +87,50 @@ pub fn merged_settings(
     }
 }
 
-/// Returns the request that gives an existing namespace the description, owner, data and retention of `settings`.
-pub fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
-    let description = settings.description.clone();
-    let owner_email = settings.owner.clone();
+/// Names the fields of `original` that have another value in `merged`.
+fn fields_not_taken(original: &Namespace, merged: &Namespace) -> Vec<String> {
+    let mut fields = Vec::new();
+    for (name, wanted, found) in [
+        ("description", &original.description, &merged.description),
+        ("owner", &original.owner, &merged.owner),
+    ] {
+        if !wanted.is_empty() && wanted != found {
+            fields.push(name.to_owned());
+        }
+    }
+    for (key, value) in &original.data {
+        if merged.data.get(key) != Some(value) {
+            fields.push(format!("value for the data key {key:?}"));
+        }
+    }
+    fields
+}
+
+/// Returns the request that adds the description, owner and data of `settings` where `existing` has none, and that
+/// selects the longer retention period.
+pub fn additions(settings: &Namespace, existing: &Namespace) -> rpc::UpdateNamespaceRequest {
+    // An empty field of the request changes nothing.
+    let unless_set = |new: &str, old: &str| {
+        if old.is_empty() {
+            new.to_owned()
+        } else {
+            String::new()
+        }
+    };
+    let description = unless_set(&settings.description, &existing.description);
+    let owner_email = unless_set(&settings.owner, &existing.owner);
 
     // An operator may have changed kvorum's own settings since they were read.
     let data = settings
         .data
         .clone()
         .into_iter()
-        .filter(|(key, _)| !key.starts_with("kvorum."))
+        .filter(|(key, _)| !key.starts_with("kvorum.") && !existing.data.contains_key(key))
         .collect();
     let config = NamespaceConfig {
-        workflow_execution_retention_ttl: duration(settings.retention_ms),
+        workflow_execution_retention_ttl: duration(
+            settings.retention_ms.max(existing.retention_ms),
+        ),
         ..Default::default()
     };
     let info = UpdateNamespaceInfo {

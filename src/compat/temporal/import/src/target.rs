@@ -14,9 +14,10 @@ use kvorum_pacing::Backoff;
 use kvorum_temporal_server::{
     EngineRouter, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
 };
+use kvorum_temporal_workflow::api::history::HistoryEvent;
 use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
-use kvorum_temporal_workflow::api::service::DescribeWorkflowExecutionResponse;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::api::{execution, service as rpc};
 use kvorum_temporal_workflow::deployment::DeploymentRequest;
 use kvorum_temporal_workflow::machine::ImportProgress;
 use kvorum_temporal_workflow::namespace::Namespace;
@@ -110,11 +111,37 @@ impl TargetNamespace {
         self.workflow(id, WorkflowCall::ImportProgress).await
     }
 
-    pub async fn has_run(&self, id: &str, run_id: &str) -> ApiResult<bool> {
+    /// Returns `None` if the run doesn't exist.
+    pub async fn describe(
+        &self,
+        id: &str,
+        run_id: &str,
+    ) -> ApiResult<Option<WorkflowExecutionInfo>> {
         let call = WorkflowCall::Describe(run_id.to_owned());
-        let description: ApiResult<Proto<DescribeWorkflowExecutionResponse>> =
-            self.workflow(id, call).await;
-        Ok(ignore_not_found(description)?.is_some())
+        let description: Option<Proto<rpc::DescribeWorkflowExecutionResponse>> =
+            ignore_not_found(self.workflow(id, call).await)?;
+        Ok(description.map(|found| found.0.workflow_execution_info.unwrap_or_default()))
+    }
+
+    pub async fn has_event(&self, id: &str, run_id: &str, event: &HistoryEvent) -> ApiResult<bool> {
+        let mut pages = SourcePages::default();
+        while let Some(next_page_token) = pages.advance() {
+            let request = rpc::GetWorkflowExecutionHistoryRequest {
+                namespace: self.name.clone(),
+                execution: execution(id, run_id),
+                next_page_token,
+                ..Default::default()
+            };
+            let Proto(page): Proto<rpc::GetWorkflowExecutionHistoryResponse> = self
+                .workflow(id, WorkflowCall::History(Proto(request), 0))
+                .await?;
+            let events = page.history.unwrap_or_default().events;
+            if let Some(own) = events.iter().find(|own| own.event_id == event.event_id) {
+                return Ok(own == event);
+            }
+            pages.token = page.next_page_token;
+        }
+        Ok(false)
     }
 
     /// Deletes the latest run of a workflow id if it is a copy that is still held. Any other run stays.
