@@ -70,17 +70,31 @@ pub async fn abandon_restore(
         return Ok(false);
     }
 
+    delete_rows(&mut writer, &state, progress).await?;
+    writer.discard_history(&state).await?;
+    state.is_target_untouched = true;
+    writer.release(&state).await.map(|()| true)
+}
+
+/// Stores `state`, and deletes everything that its restore has written. The target stays offline.
+pub(crate) async fn delete_rows(
+    writer: &mut RestoreWriter<'_>,
+    state: &RestoreProgress,
+    progress: ReportProgress<'_>,
+) -> Result<()> {
+    let client = writer.client;
+
     // A tuple and its bytes name the same record, but the bytes select more keys than the restore has taken offline.
     let prefix = state.options.prefix.as_ref();
 
     // This takes over the record. If the restore is still running, its next write fails.
-    writer.take_offline(&state).await?;
+    writer.take_offline(state).await?;
     if prefix.is_none() {
         let client = client.including_offline();
         for index in client.connection().indexes().await? {
             // Unlike the writer's transactions, `drop_index` doesn't check the record. So store the record again
             // first, which fails if another command has taken over.
-            writer.store(&state).await?;
+            writer.store(state).await?;
             client.connection().drop_index(&index.name).await?;
         }
     }
@@ -99,7 +113,5 @@ pub async fn abandon_restore(
             progress("deleting", done_bytes, None);
         }
     }
-    writer.discard_history(&state).await?;
-    state.is_target_untouched = true;
-    writer.release(&state).await.map(|()| true)
+    Ok(())
 }

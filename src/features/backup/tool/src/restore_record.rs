@@ -32,6 +32,7 @@ use crate::tuning::{
     EPOCH_RETRIES, RECORD_BATCH_BYTES, RECORD_BATCH_ROWS, RECORD_BATCHES_AT_A_TIME,
 };
 use kvorum_backup_format::envelope::checksum;
+use kvorum_backup_format::manifest::parse_id;
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, Replaces, keyspace};
@@ -143,6 +144,12 @@ impl RestoreProgress {
         }
     }
 
+    /// Returns the timestamp whose state is restored, or zero for an import.
+    pub fn restored_ts(&self) -> Timestamp {
+        let of_backup = parse_id(&self.backup).map(|(ts, _)| ts);
+        self.options.at.or(of_backup).unwrap_or_default()
+    }
+
     pub fn decode(value: &[u8]) -> Result<Self> {
         let row: ProgressRow = codec::decode(value, "the progress of a restore")?;
         let mut progress = Self {
@@ -212,9 +219,10 @@ pub(crate) fn other_restore(other: &RestoreProgress) -> Error {
     let (what, source) = if backup == IMPORT {
         ("import", cluster_id.clone())
     } else {
+        let at = other.restored_ts();
         (
             "restore",
-            format!("backup {backup} of cluster {cluster_id}"),
+            format!("backup {backup} of cluster {cluster_id}, with --at {at}"),
         )
     };
     let renaming = match (&other.options.renamed_from, &other.options.prefix) {

@@ -193,6 +193,11 @@ pub fn restored(
             ));
         }
     }
+    if let Some(backup) = &report.replaced_backup {
+        text.push(format!(
+            "the interrupted restore of backup {backup} is outdated, so its data {was} replaced"
+        ));
+    }
     if !report.offline_indexes.is_empty() {
         text.push(format!(
             "these indexes would refuse all queries during the restore, and then include its keys: {}",
@@ -250,7 +255,7 @@ pub fn restored(
     let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
             .and(fields!(collisions => kept_users, renamed_roles))
-            .and(fields!(report => offline_indexes, partly_checked_indexes))
+            .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup))
             .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));
     if let Some(size) = report.size {
         object = object.and(fields!(size => keys, size_bytes, leased_keys));

@@ -26,16 +26,18 @@ impl RowChecks {
     }
 }
 
-/// Whether a verification stores its progress in the cluster, so that a later command can continue it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verification {
+    /// Stores its progress in the cluster, so that a later command can continue it.
     Resumable,
     ReadOnly,
+    /// Follows an earlier command's verification. That command may have allowed missing leases, and others may have ended since.
+    LeasesOnly,
 }
 
 impl RunningRestore<'_> {
-    /// Checks that the restored state is whole, and not empty. This reads only some of the files.
-    pub(super) async fn check_contents(&self) -> Result<()> {
+    /// Checks that no import or restore was unfinished at the restored timestamp, unless the options allow that.
+    pub(super) fn check_complete(&self) -> Result<()> {
         let at = self.plan.at;
         if let Some(prefix) = self.system.unfinished.first()
             && !self.allows_unfinished
@@ -46,8 +48,12 @@ impl RunningRestore<'_> {
                 printable(&prefix.bytes)
             )));
         }
-        self.check_not_within_unknown_import()?;
+        self.check_not_within_unknown_import()
+    }
 
+    /// Checks that there is something to restore. This reads only some of the files.
+    pub(super) async fn check_not_empty(&self) -> Result<()> {
+        let at = self.plan.at;
         let has_prefix = self.state.options.prefix.is_some();
         let has_sagas = self
             .files
@@ -103,16 +109,16 @@ impl RunningRestore<'_> {
     pub(super) async fn check_files(&mut self, verification: Verification) -> Result<()> {
         let client = self.writer.client;
         let prefix = self.state.options.prefix.clone();
-        // If an earlier command has written rows, it has already accepted the loss of keys.
-        let is_new = self.plan.target != TargetContents::Interrupted;
         let mut checks = RowChecks {
             orphans: None,
             unique: Vec::new(),
         };
-        if is_new && !self.allows_missing_leases {
+        if !self.allows_missing_leases {
             checks.orphans = self.orphan_counter().await?;
         }
-        if let Some(prefix) = &prefix {
+        if let Some(prefix) = &prefix
+            && verification != Verification::LeasesOnly
+        {
             checks.unique = UniqueCheck::for_prefix(client, prefix).await?;
         }
 
@@ -129,10 +135,7 @@ impl RunningRestore<'_> {
         self.report.partly_checked_indexes = partial
             .map(|unique| unique.index_name().to_owned())
             .collect();
-        if is_new {
-            self.check_not_within_unknown_import()?;
-        }
-        Ok(())
+        self.check_not_within_unknown_import()
     }
 
     /// Returns how far the cluster's time must move. Fails if that is too far for a cluster with other keys.

@@ -13,7 +13,8 @@
 //! A dry run makes the checks of steps 1 to 3 without writing. So does a restore under another prefix (`rename`) before
 //! step 2, because the indexes that go offline with its target may also cover the live keys.
 //!
-//! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
+//! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. If
+//! there is a newer backup by then, the later command makes the same checks, deletes the rows so far, and begins again. The
 //! cluster's *history* is the old versions of its keys, and its changelog. It is discarded, so that the clients of the
 //! lost cluster can't continue at their timestamps. The restore of a prefix keeps the history, unless the backup is of
 //! another cluster and the target has no other keys.
@@ -37,6 +38,7 @@ use std::collections::BTreeSet;
 
 use futures::future::{try_join, try_join_all};
 
+use crate::abandon::delete_rows;
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
@@ -73,6 +75,8 @@ pub struct RestoreReport {
     pub partly_checked_indexes: Vec<String>,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
+    /// The backup of an interrupted restore whose rows were deleted, because they were outdated.
+    pub replaced_backup: Option<String>,
     /// Whether [`RestoreOptions::allow_unfinished`] was needed.
     pub may_lack_keys: bool,
     /// Whether the timestamp is between two backups of version 1, which lack the definitions that existed only between
@@ -89,7 +93,7 @@ pub struct RestoreReport {
 }
 
 /// Restores a backup into an empty cluster, or into an empty prefix. Continues an interrupted restore with the same
-/// options. The restored data is offline for clients until it is complete. Up to `parallelism` key ranges are
+/// options, or begins it again if there is a newer backup. The restored data is offline for clients until it is complete. Up to `parallelism` key ranges are
 /// written at the same time, and each needs memory for two files.
 ///
 /// # Errors
@@ -111,7 +115,7 @@ pub async fn restore(
     let mut writer = RestoreWriter::open(client, recorded.prefix.as_ref()).await?;
     if options.dry_run {
         check_not_complete(&writer)?;
-    } else if let Some(report) = end_earlier_command(&mut writer, &recorded).await? {
+    } else if let Some(report) = end_earlier_command(&mut writer, location, &recorded).await? {
         return Ok(report);
     }
 
@@ -123,6 +127,9 @@ pub async fn restore(
     }
     let files = files::needed_files(&plan)?;
     let system = SystemState::read(location, &plan).await?;
+    let outdated = writer
+        .progress()?
+        .filter(|_| plan.target == TargetContents::Outdated);
     let mut running = RunningRestore {
         writer,
         location,
@@ -137,6 +144,7 @@ pub async fn restore(
             backups: plan.chain.iter().map(|backup| backup.id()).collect(),
             was_resumed: plan.target == TargetContents::Interrupted
                 || plan.state.files_verified > 0,
+            replaced_backup: outdated.as_ref().map(|earlier| earlier.backup.clone()),
             ..RestoreReport::default()
         },
         plan,
@@ -149,7 +157,7 @@ pub async fn restore(
     if options.dry_run {
         return running.dry_run().await;
     }
-    running.prepare().await?;
+    running.prepare(outdated).await?;
     running.write_all().await
 }
 
@@ -168,9 +176,10 @@ fn check_not_complete(writer: &RestoreWriter<'_>) -> Result<()> {
 }
 
 /// Brings the target online if an earlier command has left it offline, although it has nothing more to write. Returns a
-/// report if that command has completed the restore with these options.
+/// report if that command has completed the requested restore, and fails if it has restored another state.
 async fn end_earlier_command(
     writer: &mut RestoreWriter<'_>,
+    location: &BackupLocation,
     options: &RecordedOptions,
 ) -> Result<Option<RestoreReport>> {
     let Some(earlier) = writer.progress()? else {
@@ -178,10 +187,21 @@ async fn end_earlier_command(
     };
     if earlier.is_complete {
         writer.release(&earlier).await?;
-        let is_same =
-            earlier.backup != IMPORT && plan::check_same_options(&earlier, options).is_ok();
-        return Ok(is_same.then(|| RestoreReport {
-            at: earlier.options.at.unwrap_or_default(),
+        if earlier.backup == IMPORT || !plan::has_same_options(&earlier, options) {
+            return Ok(None);
+        }
+        let at = earlier.restored_ts();
+        let entries = catalogue::list(location).await?;
+        if plan::requested_state(&entries, options.at) != Ok((&earlier.cluster_id, at)) {
+            return Err(Error::invalid(format!(
+                "an interrupted command had already restored the state at {at} from backup {}, and this data is now \
+                 online. The location has a newer backup, or other ones. Nothing was written: to restore these, use a \
+                 new cluster or an unused prefix",
+                earlier.backup
+            )));
+        }
+        return Ok(Some(RestoreReport {
+            at,
             backups: vec![earlier.backup],
             was_resumed: true,
             ..RestoreReport::default()
@@ -216,8 +236,9 @@ struct RunningRestore<'a> {
 impl RunningRestore<'_> {
     /// Checks that there is something to restore, and room for it.
     async fn check_online_target(&mut self) -> Result<()> {
+        self.check_complete()?;
         if self.plan.target != TargetContents::Interrupted {
-            self.check_contents().await?;
+            self.check_not_empty().await?;
         }
         if self.plan.target == TargetContents::Occupied {
             return Err(self.refuse_occupied_target().await);
@@ -242,10 +263,18 @@ impl RunningRestore<'_> {
         Ok(self.report)
     }
 
-    /// Takes the target offline, and makes the remaining checks that precede the first row.
-    async fn prepare(&mut self) -> Result<()> {
-        if self.renaming.is_some() && self.plan.target == TargetContents::Empty {
+    /// Takes the target offline, and makes the remaining checks that precede the first row. Deletes the rows of an
+    /// `outdated` restore, but only if the new one passes these checks.
+    async fn prepare(&mut self, outdated: Option<RestoreProgress>) -> Result<()> {
+        if self.plan.target == TargetContents::Interrupted {
+            self.check_files(Verification::LeasesOnly).await?;
+        } else if self.renaming.is_some() || outdated.is_some() {
             self.rehearse().await?;
+        }
+        if let Some(mut outdated) = outdated {
+            // If the deletion is interrupted, a command with the old timestamp must write all files again.
+            outdated.files_done = 0;
+            delete_rows(&mut self.writer, &outdated, self.progress).await?;
         }
 
         // Each write of rows is conditional on the record's value, so the writes of earlier commands fail from now on.
@@ -279,7 +308,7 @@ impl RunningRestore<'_> {
         {
             return Ok(TargetContents::Occupied);
         }
-        // An interrupted restore and one under another prefix have already checked the files.
+        // In all other cases, `prepare` has already checked the files.
         if self.plan.target == TargetContents::Empty && self.renaming.is_none() {
             self.check_files(Verification::Resumable).await?;
         }

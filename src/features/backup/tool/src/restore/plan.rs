@@ -8,7 +8,8 @@
 //! | Data in the target | Record | Result |
 //! | --- | --- | --- |
 //! | no | none, or not abandoned | a new restore, which skips the files that the same restore has already verified |
-//! | yes | touched, with the same options | the interrupted restore continues |
+//! | yes | touched, with the same options and timestamp | the interrupted restore continues |
+//! | yes | touched, without `--at`, and older than the newest backup | the rows are *outdated*: a new restore deletes them |
 //! | yes | touched, with other options | an error |
 //! | yes | none, or untouched | the target is *occupied*, because other clients have written the data |
 //! | any | touched and abandoned | an error, until its data has been deleted |
@@ -48,6 +49,9 @@ pub(super) enum TargetContents {
     Empty,
     /// The rows of an interrupted command with the same options.
     Interrupted,
+    /// The rows of an interrupted command that has chosen other backups. If it is still running, it may not have written
+    /// them yet.
+    Outdated,
     /// The data of clients.
     Occupied,
 }
@@ -61,7 +65,10 @@ impl<'a> RestorePlan<'a> {
     ) -> Result<Self> {
         let target = check_target(writer, &options).await?;
         match writer.progress()? {
-            Some(state) if target == TargetContents::Interrupted => {
+            Some(state)
+                if target == TargetContents::Interrupted
+                    && !is_outdated(&state, entries, options.at)? =>
+            {
                 Self::for_interrupted(writer.client, entries, state).await
             }
             _ => Self::for_new_restore(writer, entries, options, parallelism, target).await,
@@ -71,26 +78,39 @@ impl<'a> RestorePlan<'a> {
     async fn for_new_restore(
         writer: &RestoreWriter<'_>,
         entries: &'a [BackupEntry],
-        mut options: RecordedOptions,
+        options: RecordedOptions,
         parallelism: usize,
-        target: TargetContents,
+        mut target: TargetContents,
     ) -> Result<Self> {
         let chain = catalogue::chain_for(entries, options.at)?;
         let last = last_of(&chain)?;
         check_version(writer.client, last).await?;
 
-        let at = options.at.unwrap_or(last.ts);
-        options.at = Some(at);
+        let mut state = first_progress(writer.client, last, options, parallelism).await?;
+        match writer.progress()? {
+            Some(earlier) if is_same_restore(&earlier, &state) => {
+                // The target was empty when it was checked. But the earlier command may still be running, and can write
+                // rows until this one has replaced its record.
+                state.is_target_untouched = earlier.is_target_untouched;
+
+                // Don't verify the earlier command's files again. `files_verified` counts files in an order that depends
+                // on the number of ranges, so that number must be kept too.
+                state.ranges = earlier.ranges;
+                state.files_verified = earlier.files_verified;
+                state.may_end_within_import = earlier.may_end_within_import;
+            }
+            Some(earlier) if !earlier.is_target_untouched => target = TargetContents::Outdated,
+            _ => {}
+        }
         Ok(Self {
             chain,
             last,
-            at,
-            state: first_progress(writer, last, options, parallelism).await?,
+            at: state.restored_ts(),
+            state,
             target,
         })
     }
 
-    /// An interrupted restore continues with its backups, even if there are newer ones.
     async fn for_interrupted(
         client: &Client,
         entries: &'a [BackupEntry],
@@ -109,7 +129,7 @@ impl<'a> RestorePlan<'a> {
         Ok(Self {
             chain,
             last,
-            at: state.options.at.unwrap_or(last.ts),
+            at: state.restored_ts(),
             state,
             target: TargetContents::Interrupted,
         })
@@ -125,6 +145,33 @@ impl<'a> RestorePlan<'a> {
 fn last_of<'a>(chain: &[&'a Manifest]) -> Result<&'a Manifest> {
     let last = chain.last().copied();
     last.ok_or_else(|| Error::corrupt("no backup was chosen"))
+}
+
+/// Returns the cluster and the timestamp that a first attempt with the option `at` would restore.
+pub(super) fn requested_state(
+    entries: &[BackupEntry],
+    at: Option<Timestamp>,
+) -> Result<(&str, Timestamp)> {
+    let last = last_of(&catalogue::chain_for(entries, at)?)?;
+    Ok((&last.cluster_id, at.unwrap_or(last.ts)))
+}
+
+/// Returns whether an interrupted restore must begin again, because there is a newer backup, or because its own backups
+/// were pruned. Fails if the command asks for another cluster or an earlier state, or lacks the first command's `at`.
+fn is_outdated(
+    stored: &RestoreProgress,
+    entries: &[BackupEntry],
+    at: Option<Timestamp>,
+) -> Result<bool> {
+    let (cluster_id, requested) = requested_state(entries, at)?;
+    let is_later = requested > stored.restored_ts();
+    if cluster_id != stored.cluster_id
+        || requested < stored.restored_ts()
+        || (is_later && stored.options.at.is_some())
+    {
+        return Err(other_restore(stored));
+    }
+    Ok(is_later || chain_of_interrupted(entries, stored).is_err())
 }
 
 /// Returns the backups that an interrupted restore has chosen.
@@ -166,36 +213,25 @@ async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
 
 /// Returns the first progress of a restore into an empty target.
 async fn first_progress(
-    writer: &RestoreWriter<'_>,
+    client: &Client,
     last: &Manifest,
     options: RecordedOptions,
     parallelism: usize,
 ) -> Result<RestoreProgress> {
-    let client = writer.client;
     let ranges = useful_ranges(client, &options).await?;
     let mut state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
     state.ranges = ranges.min(parallelism).max(1);
     state.discards_history = discards_history(client, &state).await?;
     state.is_target_untouched = true;
-    let Some(earlier) = writer.progress()? else {
-        return Ok(state);
-    };
-
-    // The target was empty when it was checked. But an earlier command may still be running, and can write rows until
-    // this one has replaced its record. So if that command has begun to write, the target doesn't count as untouched.
-    state.is_target_untouched = earlier.is_target_untouched;
-
-    // Don't verify the earlier command's files again. `files_verified` counts files in an order that depends on the
-    // number of ranges, so that number must be kept too.
-    let is_same_restore = earlier.cluster_id == state.cluster_id
-        && earlier.backup == state.backup
-        && earlier.options == state.options;
-    if is_same_restore {
-        state.ranges = earlier.ranges;
-        state.files_verified = earlier.files_verified;
-        state.may_end_within_import = earlier.may_end_within_import;
-    }
     Ok(state)
+}
+
+/// Returns whether two restores write the same rows.
+fn is_same_restore(earlier: &RestoreProgress, new: &RestoreProgress) -> bool {
+    earlier.cluster_id == new.cluster_id
+        && earlier.backup == new.backup
+        && earlier.restored_ts() == new.restored_ts()
+        && has_same_options(earlier, &new.options)
 }
 
 /// Returns how many key ranges are worth writing at the same time. Ranges whose rows arrive in the same shard and on
@@ -244,23 +280,20 @@ pub(super) async fn check_target(
     let Some(stored) = stored else {
         return Ok(TargetContents::Occupied);
     };
-    check_same_options(&stored, options).map(|()| TargetContents::Interrupted)
+    if !has_same_options(&stored, options) {
+        return Err(other_restore(&stored));
+    }
+    Ok(TargetContents::Interrupted)
 }
 
-/// Checks that a command with these options continues the restore with the progress `stored`.
-pub(super) fn check_same_options(
-    stored: &RestoreProgress,
-    options: &RecordedOptions,
-) -> Result<()> {
-    // Without --at, a command continues at the timestamp of the first one.
-    let continued = RecordedOptions {
-        at: options.at.or(stored.options.at),
+/// Returns whether a command has the options of the restore with the progress `stored`. Without `at`, only the location can
+/// show whether it also asks for the same timestamp.
+pub(super) fn has_same_options(stored: &RestoreProgress, options: &RecordedOptions) -> bool {
+    let with_stored_at = RecordedOptions {
+        at: stored.options.at,
         ..options.clone()
     };
-    if stored.options != continued {
-        return Err(other_restore(stored));
-    }
-    Ok(())
+    stored.options == with_stored_at && options.at.is_none_or(|at| at == stored.restored_ts())
 }
 
 /// Returns whether the cluster has anything that a restore with these options would write, other than users, and
