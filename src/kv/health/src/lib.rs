@@ -9,5 +9,5 @@
 mod outages;
 mod problem;
 
-pub use outages::{QUORUM_FIX, node_down};
+pub use outages::{QUORUM_FIX, node_down, restore_unfinished};
 pub use problem::{Problem, ProblemKind, Severity};

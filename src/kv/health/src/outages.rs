@@ -19,3 +19,13 @@ pub fn node_down(node: NodeId) -> Problem {
         fix,
     )
 }
+
+/// Returns the problem of a cluster that has the record of a restore or an import.
+pub fn restore_unfinished() -> Problem {
+    Problem::new(
+        ProblemKind::RestoreUnfinished,
+        "a restore or an import is running or was interrupted, so its data is offline",
+        "if it is not running, repeat `kvorum backup restore` or `kvorum import` with the same arguments, or delete \
+         its data with `kvorum backup abandon-restore`",
+    )
+}

@@ -24,6 +24,8 @@ pub(crate) const STOP_OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// enough, because the nodes report at slightly different times.
 pub(crate) const IDLE_POLLS: u32 = 3;
 pub(crate) const STATUS_WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long `status` and `doctor` wait for the records of restores, before they rely on the nodes' reports.
+pub(crate) const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const CONCURRENT_PROBES: usize = 32;
 
 // --- Local clusters ---

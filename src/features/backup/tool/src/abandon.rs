@@ -4,10 +4,20 @@ use prost::Message;
 
 use crate::progress::ReportProgress;
 use crate::restore_record::{RestoreProgress, RestoreWriter, unfinished_restores};
-use crate::target::{next_rows, plain_row, target_ranges};
+use crate::target::{has_rows, next_rows, plain_row, target_ranges};
 use kvorum_client::Client;
 use kvorum_protocol::convert::printable;
-use kvorum_types::{Error, KeyPrefix, Result};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyPrefix, KeyRange, Result};
+
+/// Returns whether any restore or import is unfinished now.
+///
+/// # Errors
+///
+/// `Denied` without the grant `read backup`. `Unavailable` if the cluster fails.
+pub async fn has_unfinished_restore(client: &Client) -> Result<bool> {
+    has_rows(client, [KeyRange::prefix(keyspace::RESTORE_PROGRESS)]).await
+}
 
 /// Returns the id of the backup whose restore with this prefix is unfinished.
 ///

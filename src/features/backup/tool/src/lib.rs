@@ -40,7 +40,7 @@ mod import;
 mod restore;
 mod tuning;
 
-pub use abandon::{abandon_restore, unfinished_restore};
+pub use abandon::{abandon_restore, has_unfinished_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list};
 pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::LAST_BACKUP_RECORD;
 use crate::protections;
 use crate::tuning::BACKUP_CHECK_INTERVAL;
-use kvorum_health::{Problem, ProblemKind};
+use kvorum_health::{Problem, restore_unfinished};
 use kvorum_member::Member;
 use kvorum_member::internal_rows::local_rows;
 use kvorum_platform::AlignedTimer;
@@ -74,13 +74,6 @@ async fn first_local_value(member: &Member, prefix: &'static [u8]) -> Result<Opt
 
 /// Reports an unfinished restore. Only the nodes with a replica of the system shard know about it.
 pub fn unfinished_restore(member: &Member) -> Option<Problem> {
-    if !member.is_restoring.load(Ordering::Relaxed) {
-        return None;
-    }
-    Some(Problem::new(
-        ProblemKind::RestoreUnfinished,
-        "a restore or an import is running or was interrupted, so its data is offline",
-        "if it is not running, repeat `kvorum backup restore` or `kvorum import` with the same arguments, or delete \
-         its data with `kvorum backup abandon-restore`",
-    ))
+    let is_restoring = member.is_restoring.load(Ordering::Relaxed);
+    is_restoring.then(restore_unfinished)
 }

@@ -11,6 +11,7 @@ pub mod placement;
 pub mod problems;
 pub mod protections;
 pub mod recover;
+pub mod restores;
 pub mod shards;
 mod split_keys;
 pub mod status;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::bounds;
 use crate::admin;
-use crate::cluster::{placement, problems};
+use crate::cluster::{placement, problems, restores};
 use crate::tuning::STATUS_WATCH_INTERVAL;
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{self, CliError, Exit};
@@ -100,9 +100,13 @@ async fn report(context: &CliContext) -> Result<StatusReport> {
     };
 
     // The map comes from one node, and may be out of date. So also ask each node for its own state.
-    let statuses = admin::status_of_all(context, &map).await;
+    let mut statuses = admin::status_of_all(context, &map).await;
     check_permitted(&statuses)?;
     confirm_leaders(&mut map, &statuses);
+    // An unconditional read would wake the system shard.
+    if restores::is_reported(&statuses) {
+        restores::confirm(context, &mut statuses).await;
+    }
 
     let all_ready = statuses
         .iter()

@@ -6,7 +6,7 @@ use super::archive::{self, ArchivedFile};
 use super::probe::probe_shards;
 use crate::admin;
 use crate::cluster::problems::ReportedProblem;
-use crate::cluster::{placement, problems, status};
+use crate::cluster::{placement, problems, restores, status};
 use kvorum_client::Client;
 use kvorum_client::checks::{
     self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag,
@@ -20,7 +20,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 const APPLICATIONS: &str = "consumers, indexes and sagas";
 
 pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis> {
-    let (mut map, statuses) = match admin::get_map(context).await {
+    let (mut map, mut statuses) = match admin::get_map(context).await {
         Ok(map) => {
             let statuses = admin::status_of_all(context, &map).await;
             (map, statuses)
@@ -29,11 +29,14 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
     };
     status::check_permitted(&statuses)?;
     status::confirm_leaders(&mut map, &statuses);
+    let unavailable = of_shards(&map);
+    let has_all_leaders = unavailable.is_none();
+    if has_all_leaders && !map.shards.is_empty() {
+        restores::confirm(context, &mut statuses).await;
+    }
 
     // Start with the problems that the nodes know themselves.
     let mut problems = problems::of_nodes(&map.nodes, &statuses);
-    let unavailable = of_shards(&map);
-    let has_all_leaders = unavailable.is_none();
     problems.extend(unavailable);
 
     // Add the checks that the console also makes.
