@@ -1,6 +1,7 @@
-//! The keys of leases, in the system keyspace.
+//! The keys and the records of leases, in the system keyspace.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use kvorum_types::KeyRange;
 
@@ -11,6 +12,21 @@ const LEASES: &[u8] = b"\x00lease/";
 // The length of this prefix and of a lease id must not exceed `DERIVED_HEADER_BYTES`, because of the limit for keys in
 // internal transactions.
 const ATTACHMENTS: &[u8] = b"\x00held/";
+
+/// The stored state of a lease.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LeaseRecord {
+    /// The time to live, which each renewal starts again.
+    pub ttl_ms: u64,
+    /// The user who was granted the lease. Empty for administrators. See also `SHARED_OWNER` in `kvorum_protocol`.
+    pub owner: String,
+    /// The id of the request that created the lease. It distinguishes leases that had the same id at different times.
+    pub grant: u128,
+    /// Whether the lease has ended, but some of its keys have not been deleted yet.
+    pub is_ending: bool,
+}
+
+kvorum_types::stored!(LeaseRecord);
 
 /// Returns the key of a lease's record.
 pub fn lease_record(lease: u64) -> Bytes {

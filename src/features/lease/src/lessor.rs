@@ -21,8 +21,8 @@ use crate::rows::{
     Attachment, DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, attachments_of, decode,
     not_lessor,
 };
-use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
-use kvorum_definitions::lease_keys;
+use crate::timers::{LeaseRenewal, LeaseTimers};
+use kvorum_definitions::lease_keys::{self, LeaseRecord};
 use kvorum_multiraft::LeaderToken;
 use kvorum_protocol::lease::limits::MAX_LEASES;
 use kvorum_protocol::v1::lease_request::What;

@@ -21,10 +21,9 @@
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::timers::LeaseRecord;
 use crate::tuning;
 use kvorum_client::Client;
-use kvorum_definitions::lease_keys;
+use kvorum_definitions::lease_keys::{self, LeaseRecord};
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_memory::{CallMemory, FairPermit, FairSemaphore};
 use kvorum_types::codec::{self, keyspace};

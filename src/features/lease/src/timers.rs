@@ -1,4 +1,4 @@
-//! Leases: their records, the rows that attach keys to them, and the timers that decide when they expire.
+//! Leases: the rows that attach keys to them, and the timers that decide when they expire.
 //!
 //! The record of a lease is stored, but its timer is not. The leader of the system shard keeps the timers in memory,
 //! and a new leader starts all of them again. So a lease can expire late, but never early:
@@ -11,26 +11,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use serde::{Deserialize, Serialize};
-
-use kvorum_definitions::lease_keys;
+use kvorum_definitions::lease_keys::{self, LeaseRecord};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{TxnPart, TxnWrite};
-
-/// The stored state of a lease.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LeaseRecord {
-    pub ttl_ms: u64,
-    /// The user who was granted the lease. Empty for administrators. See also
-    /// [`SHARED_OWNER`](kvorum_protocol::lease::SHARED_OWNER).
-    pub owner: String,
-    /// The id of the request that created the lease. It distinguishes leases that had the same id at different times.
-    pub grant: u128,
-    /// Whether the lease has ended, but some of its keys have not been deleted yet.
-    pub is_ending: bool,
-}
-
-kvorum_types::stored!(LeaseRecord);
 
 /// The id of a lease, and its [`grant`](LeaseRecord::grant).
 pub type LeaseInstance = (u64, u128);

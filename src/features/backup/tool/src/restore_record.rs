@@ -47,6 +47,8 @@ pub(crate) const IMPORT: &str = "etcd-import";
 /// In the stored record of a restore under another prefix, the backup's id is followed by this text and by the escaped
 /// source prefix. Programs of earlier releases find no such backup, so they can abandon the restore, but not continue it.
 const SOURCE_SEPARATOR: &str = " with the prefix ";
+/// Precedes [`SOURCE_SEPARATOR`] if the copies don't expire.
+const WITHOUT_EXPIRY: &str = " without expiry";
 /// A read at this timestamp returns the latest value.
 const LATEST: Timestamp = Timestamp::ZERO;
 
@@ -61,6 +63,9 @@ pub(crate) struct RecordedOptions {
     /// The prefix that the keys have in the backup, if it differs. It is stored after [`SOURCE_SEPARATOR`].
     #[serde(skip)]
     pub renamed_from: Option<KeyPrefix>,
+    /// Whether renamed keys lose their expiries. It is stored as [`WITHOUT_EXPIRY`].
+    #[serde(skip)]
+    pub without_expiry: bool,
 }
 
 impl RecordedOptions {
@@ -166,7 +171,8 @@ impl RestoreProgress {
                 bytes: bytes.into(),
                 is_tuple: target.is_tuple,
             });
-            progress.backup = backup.to_owned();
+            progress.options.without_expiry = backup.ends_with(WITHOUT_EXPIRY);
+            progress.backup = backup.trim_end_matches(WITHOUT_EXPIRY).to_owned();
         }
         Ok(progress)
     }
@@ -174,6 +180,9 @@ impl RestoreProgress {
     fn encode(&self, command_id: u128) -> Bytes {
         let mut progress = self.clone();
         if let Some(source) = &self.options.renamed_from {
+            if self.options.without_expiry {
+                progress.backup += WITHOUT_EXPIRY;
+            }
             progress.backup += SOURCE_SEPARATOR;
             progress.backup += &escape(&source.bytes);
         }
@@ -227,9 +236,14 @@ pub(crate) fn other_restore(other: &RestoreProgress) -> Error {
     };
     let renaming = match (&other.options.renamed_from, &other.options.prefix) {
         (Some(old), Some(new)) => format!(
-            " It restores the prefix {} as {}.",
+            " It restores the prefix {} as {}{}.",
             printable(&old.bytes),
-            printable(&new.bytes)
+            printable(&new.bytes),
+            if other.options.without_expiry {
+                ", with --without-expiry"
+            } else {
+                ""
+            }
         ),
         _ => String::new(),
     };
@@ -458,12 +472,19 @@ mod tests {
 
     #[test]
     fn the_record_keeps_the_source_prefix() {
-        for source in [&b"old/"[..], b"\x02\xff\\\0", SOURCE_SEPARATOR.as_bytes()] {
+        let sources = [
+            &b"old/"[..],
+            b"\x02\xff\\\0",
+            SOURCE_SEPARATOR.as_bytes(),
+            WITHOUT_EXPIRY.as_bytes(),
+        ];
+        for (source, without_expiry) in itertools::iproduct!(sources, [false, true]) {
             let progress = RestoreProgress {
                 backup: "1-full".into(),
                 options: RecordedOptions {
                     prefix: Some(KeyPrefix::plain("new/")),
                     renamed_from: Some(KeyPrefix::plain(source)),
+                    without_expiry,
                     ..RecordedOptions::default()
                 },
                 ..RestoreProgress::default()

@@ -28,7 +28,7 @@ pub(crate) const FILES_PER_UNSAVED_FILE: usize = 64;
 pub(crate) const MAX_SNAPSHOT_CHECKPOINTS: usize = 64;
 /// Limits the memory for orphaned keys. Each one is stored as a hash of 8 bytes.
 pub(crate) const MAX_TRACKED_KEYS: usize = 1_000_000;
-/// Limits the memory of a pass. Each key is stored as a hash and a size, in 32 bytes.
+/// Limits the memory of a pass. Each key is stored as a hash and a size, in 40 bytes.
 pub(crate) const MAX_CHANGED_KEYS: usize = 2_000_000;
 /// Limits the memory for each index. A value needs about 100 bytes.
 pub(crate) const MAX_TRACKED_VALUES: usize = 1_000_000;

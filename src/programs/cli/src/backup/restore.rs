@@ -19,10 +19,13 @@ pub struct Args {
     /// Restore only the keys with this prefix. Without --as-prefix, the cluster must have no such keys.
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<String>,
-    /// Restore the keys under this unused prefix instead, and without their leases. The live keys with --prefix stay
-    /// online and unchanged.
+    /// Restore the keys under this unused prefix instead. A key with a lease gets an expiry: the lease's time to live
+    /// after the restored time. The live keys with --prefix stay online and unchanged.
     #[arg(long, value_name = "PREFIX", requires = "prefix")]
     as_prefix: Option<String>,
+    /// Make all keys under --as-prefix permanent, including those that have expired since the restored time.
+    #[arg(long, requires = "as_prefix")]
+    without_expiry: bool,
     /// Check the backup and the cluster, and show what would be restored, but write nothing.
     #[arg(long)]
     dry_run: bool,
@@ -51,6 +54,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<(), CliError> {
         at: args.at,
         prefix: parse(args.prefix)?,
         as_prefix: parse(args.as_prefix)?,
+        without_expiry: args.without_expiry,
         without_sagas: args.without_sagas,
         allow_missing_leases: args.allow_missing_leases,
         allow_unfinished: args.allow_unfinished,

@@ -187,11 +187,22 @@ pub fn restored(
             size.keys, size.size_bytes
         ));
         if options.as_prefix.is_some() && size.leased_keys > 0 {
+            let result = if options.without_expiry {
+                "never expire"
+            } else {
+                "expire one time to live after the restored time"
+            };
             text.push(format!(
-                "keys that lose their lease, and so no longer expire: {}",
+                "keys that lose their lease, and {result}: {}",
                 size.leased_keys
             ));
         }
+    }
+    if let Some(count @ 1..) = report.expired_keys {
+        text.push(format!(
+            "keys that {were} restored, because they have expired since that time: {count}. To get permanent copies, \
+             use --as-prefix with --without-expiry"
+        ));
     }
     if let Some(backup) = &report.replaced_backup {
         text.push(format!(
@@ -255,7 +266,7 @@ pub fn restored(
     let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
             .and(fields!(collisions => kept_users, renamed_roles))
-            .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup))
+            .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup, expired_keys))
             .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));
     if let Some(size) = report.size {
         object = object.and(fields!(size => keys, size_bytes, leased_keys));

@@ -60,8 +60,17 @@ impl RunningRestore<'_> {
             .iter()
             .any(|needed| needed.file.section == Section::Sagas);
         let has_records = !has_prefix && !self.system.records.is_empty();
-        if has_sagas || has_records || self.has_keys().await? {
+        if has_sagas || has_records {
             return Ok(());
+        }
+        let Some(expired_keys) = self.only_expired_keys().await? else {
+            return Ok(());
+        };
+        if expired_keys > 0 {
+            return Err(Error::invalid(format!(
+                "all keys to restore ({expired_keys}) existed at {at}, but have expired since. Nothing was written: to get \
+                 permanent copies of them, use --prefix with --as-prefix and --without-expiry"
+            )));
         }
         let (what, advice) = if has_prefix {
             ("no keys with this prefix", "check the prefix")
@@ -99,7 +108,9 @@ impl RunningRestore<'_> {
     pub(super) async fn rehearse(&mut self) -> Result<()> {
         self.state.files_verified = 0;
         self.check_files(Verification::ReadOnly).await?;
-        self.report.size = Some(self.measure_keys().await?);
+        let size = self.measure_keys().await?;
+        self.report.size = Some(size);
+        self.report.expired_keys = Some(size.expired_keys);
         let advance = self.time_advance().await?;
         self.report.advanced_ms = advance.ahead_ms;
         advance.check_limit()
@@ -235,8 +246,12 @@ impl RunningRestore<'_> {
             "the cluster already has keys with this prefix. Nothing was written. The backup is intact: {beside}"
         );
         let is_certain = self.report.partly_checked_indexes.is_empty()
+            && self.report.expired_keys == Some(0)
             && !self.may_lack_keys()
             && !self.allows_missing_leases;
+        if let Some(count @ 1..) = self.report.expired_keys {
+            message += &format!(". Of its keys, {count} have expired since {at}");
+        }
         if is_certain {
             message += &format!(
                 ". It can also replace the live keys with those at {at}, but it lacks their later changes. To do so, save \

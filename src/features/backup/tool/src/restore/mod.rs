@@ -34,7 +34,7 @@ mod unique;
 pub use options::RestoreOptions;
 pub use size::RestoredSize;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{try_join, try_join_all};
 
@@ -66,8 +66,11 @@ pub struct RestoreReport {
     pub backups: Vec<String>,
     /// The number of user keys that were written. A key can count several times if it was changed.
     pub writes: u64,
-    /// The size of the restored state. Only dry runs and new restores under another prefix determine it.
+    /// The size of the restored state. Only dry runs, and restores that rehearse before they write, determine it.
     pub size: Option<RestoredSize>,
+    /// The number of keys that are missing because they have expired since `at`. `None` if an earlier command had
+    /// completed the restore.
+    pub expired_keys: Option<u64>,
     /// The names of the indexes that cover the written prefix, and so refuse queries during the restore. Only dry runs
     /// determine them.
     pub offline_indexes: Vec<String>,
@@ -136,7 +139,8 @@ pub async fn restore(
         entries: &entries,
         files: &files,
         keys: system.complete_keys(prefix),
-        renaming: Renaming::new(&plan.state.options, &system),
+        renaming: Renaming::new(&plan, &system)?,
+        first_expiries_unix_ms: BTreeMap::new(),
         system,
         state: plan.state.clone(),
         report: RestoreReport {
@@ -225,6 +229,8 @@ struct RunningRestore<'a> {
     /// The ranges of the backup's user keys to restore.
     keys: Vec<KeyRange>,
     renaming: Option<Renaming>,
+    /// The earliest expiry in each file that this command has written, by the file's id.
+    first_expiries_unix_ms: BTreeMap<u64, u64>,
     state: RestoreProgress,
     report: RestoreReport,
     allows_missing_leases: bool,
@@ -332,6 +338,9 @@ impl RunningRestore<'_> {
 
         self.writer.discard_history(&self.state).await?;
         self.write_data(remaining, &mut report_file).await?;
+        if self.report.expired_keys.is_none() {
+            self.report.expired_keys = Some(self.count_expired_keys().await?);
+        }
         self.report.may_lack_keys = self.may_lack_keys();
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
@@ -399,6 +408,7 @@ impl RunningRestore<'_> {
         self.state.files_done += 1;
         if needed.file.section != Section::Sagas {
             self.report.writes += rows.len() as u64;
+            self.note_expiries(needed.file, rows);
         }
     }
 

@@ -3,16 +3,19 @@
 use crate::restore_record::RecordedOptions;
 use kvorum_types::{Error, KeyPrefix, Result, Timestamp, printable};
 
-/// What to restore. To continue an interrupted restore, `at`, `prefix`, `as_prefix` and `without_sagas` must be the same.
+/// What to restore. To continue an interrupted restore, `at`, `prefix`, `as_prefix`, `without_expiry` and `without_sagas`
+/// must be the same.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RestoreOptions {
     /// The timestamp whose state is restored. `None` stands for the newest backup.
     pub at: Option<Timestamp>,
     /// Restores only the keys with this prefix, and no indexes, sagas or users. The cluster may contain other keys.
     pub prefix: Option<KeyPrefix>,
-    /// Replaces `prefix` in the restored keys, which are then not attached to leases. The cluster's keys with `prefix`
-    /// stay online and unchanged. The prefixes must not overlap, and must both be tuples, or neither.
+    /// Replaces `prefix` in the restored keys, which then get expiries instead of their leases. The cluster's keys with
+    /// `prefix` stay online and unchanged. The prefixes must not overlap, and must both be tuples, or neither.
     pub as_prefix: Option<KeyPrefix>,
+    /// Makes all keys under `as_prefix` permanent, including those that have expired since the restored timestamp.
+    pub without_expiry: bool,
     /// Omits sagas and their schedules, but not their definitions.
     pub without_sagas: bool,
     /// Restores even if the cluster will delete some of the keys, because their leases are not restored.
@@ -32,10 +35,15 @@ impl RestoreOptions {
             prefix: self.prefix.clone(),
             without_sagas: self.without_sagas,
             renamed_from: None,
+            without_expiry: self.without_expiry,
         };
         if let Some(new) = &self.as_prefix {
             check_renaming(self.prefix.as_ref(), new)?;
             recorded.renamed_from = recorded.prefix.replace(new.clone());
+        } else if self.without_expiry {
+            return Err(Error::invalid(
+                "--without-expiry applies only to copies under another prefix. Nothing was written: add --as-prefix",
+            ));
         }
         Ok(recorded)
     }

@@ -16,19 +16,21 @@ use super::orphans::hash;
 use super::rename::{self, user_key_bytes};
 use crate::target::{is_live, key_range};
 use crate::tuning::MAX_CHANGED_KEYS;
-use kvorum_backup_format::manifest::Section;
+use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::{Result, Timestamp};
 
-/// The amount of data in a restored state, without the keys that have expired.
+/// The amount of data in a restored state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RestoredSize {
-    /// The number of user keys.
+    /// The number of user keys that have not expired.
     pub keys: u64,
     /// The size of these keys and their values.
     pub size_bytes: u64,
     /// How many of the keys have a lease in the backup.
     pub leased_keys: u64,
+    /// The number of further keys that existed at the restored timestamp, but have expired since.
+    pub expired_keys: u64,
 }
 
 impl AddAssign for RestoredSize {
@@ -36,6 +38,7 @@ impl AddAssign for RestoredSize {
         self.keys += other.keys;
         self.size_bytes += other.size_bytes;
         self.leased_keys += other.leased_keys;
+        self.expired_keys += other.expired_keys;
     }
 }
 
@@ -50,11 +53,13 @@ struct KeyCount {
     total: RestoredSize,
     /// The longest key that was found, or an empty key.
     longest_key: Bytes,
+    /// The restored timestamp.
+    at: Timestamp,
     now: Timestamp,
 }
 
 impl KeyCount {
-    fn new(max_changed: usize, now: Timestamp) -> Self {
+    fn new(max_changed: usize, at: Timestamp, now: Timestamp) -> Self {
         Self {
             first_hash: 0,
             last_hash: u64::MAX,
@@ -62,7 +67,8 @@ impl KeyCount {
             max_changed,
             total: RestoredSize::default(),
             longest_key: Bytes::new(),
-            now,
+            at,
+            now: now.max(at),
         }
     }
 
@@ -91,7 +97,10 @@ impl KeyCount {
     /// Returns the size of the last row of a key, and remembers the key if it is the longest.
     fn measure(&mut self, row: &BackupRow) -> RestoredSize {
         if !is_live(row, self.now) {
-            return RestoredSize::default();
+            return RestoredSize {
+                expired_keys: u64::from(is_live(row, self.at)),
+                ..RestoredSize::default()
+            };
         }
         if row.key.len() > self.longest_key.len() {
             self.longest_key = Bytes::copy_from_slice(&row.key);
@@ -101,6 +110,7 @@ impl KeyCount {
             keys: 1,
             size_bytes: (user_key_bytes(&row.key) + value_bytes) as u64,
             leased_keys: u64::from(row.lease != 0),
+            expired_keys: 0,
         }
     }
 
@@ -123,27 +133,71 @@ impl KeyCount {
 }
 
 impl RunningRestore<'_> {
-    /// Returns whether the restored state has a key that has not expired.
-    pub(super) async fn has_keys(&self) -> Result<bool> {
-        Ok(self.count_until(KeyCount::has_key).await?.has_key())
+    /// Returns `None` if the restored state has a key that has not expired, and otherwise the number of expired keys.
+    pub(super) async fn only_expired_keys(&self) -> Result<Option<u64>> {
+        let now = self.writer.client.timestamp().await?;
+        let count = self.count_until(now, KeyCount::has_key, |_| true).await?;
+        Ok((!count.has_key()).then_some(count.total.expired_keys))
+    }
+
+    /// Remembers when the first of the rows that were written for a file expires.
+    pub(super) fn note_expiries(&mut self, file: &DataFile, rows: &[BackupRow]) {
+        let expiring = rows
+            .iter()
+            .filter(|row| row.expires_unix_ms != 0 && is_live(row, self.plan.at));
+        let first = expiring.map(|row| row.expires_unix_ms).min();
+        self.first_expiries_unix_ms
+            .insert(file.id, first.unwrap_or(u64::MAX));
+    }
+
+    /// Counts the keys that have expired since the restored timestamp, after all files have been written.
+    ///
+    /// A file of the snapshot adds nothing to this count if none of its rows has expired, so it is not read again. A file of
+    /// changes can still replace an expired row of another file.
+    pub(super) async fn count_expired_keys(&self) -> Result<u64> {
+        let now = self.writer.client.timestamp().await?;
+        let may_have_expired_rows = |file: &DataFile| {
+            let first = self.first_expiries_unix_ms.get(&file.id);
+            file.section != Section::Sagas && first.is_none_or(|first| *first <= now.unix_ms())
+        };
+        if !self
+            .files
+            .iter()
+            .any(|needed| may_have_expired_rows(needed.file))
+        {
+            return Ok(0);
+        }
+        let count = self
+            .count_until(now, |_| false, may_have_expired_rows)
+            .await?;
+        Ok(count.total.expired_keys)
     }
 
     /// Returns the size of the restored state. Fails if a new prefix makes one of its keys too long.
     pub(super) async fn measure_keys(&self) -> Result<RestoredSize> {
-        let count = self.count_until(|_| false).await?;
+        let now = self.writer.client.timestamp().await?;
+        let count = self.count_until(now, |_| false, |_| true).await?;
         if rename::is_too_long(&count.longest_key) {
             return Err(rename::too_long(&count.longest_key));
         }
         Ok(count.total)
     }
 
-    async fn count_until(&self, is_enough: fn(&KeyCount) -> bool) -> Result<KeyCount> {
+    /// Counts the keys at the time `now`. Reads all files of changes, and those files of the snapshot that pass `is_needed`.
+    async fn count_until(
+        &self,
+        now: Timestamp,
+        is_enough: fn(&KeyCount) -> bool,
+        is_needed: impl Fn(&DataFile) -> bool,
+    ) -> Result<KeyCount> {
         let changes = files_of(&self.plan.chain, Section::Changes);
-        let snapshot = files_of(&self.plan.chain, Section::Keys);
+        let mut snapshot = files_of(&self.plan.chain, Section::Keys);
+        snapshot.retain(|needed| is_needed(needed.file));
         let range = key_range(self.state.options.source_prefix());
         let first = self.files_before(&snapshot, &range.start).await?;
 
-        let mut count = KeyCount::new(MAX_CHANGED_KEYS, self.writer.client.timestamp().await?);
+        let mut count = KeyCount::new(MAX_CHANGED_KEYS, self.plan.at, now);
+        let mut read_bytes = 0;
         loop {
             for needed in changes.iter().rev().chain(&snapshot[first..]) {
                 let section = needed.file.section;
@@ -154,6 +208,8 @@ impl RunningRestore<'_> {
                 if is_enough(&count) {
                     return Ok(count);
                 }
+                read_bytes += needed.file.size_bytes;
+                (self.progress)("counting", read_bytes, None);
                 if ends_range {
                     break;
                 }
@@ -192,7 +248,7 @@ mod tests {
             Vec::from_iter(keys.map(row))
         };
         for deleted in 0..=50 {
-            let mut count = KeyCount::new(7, Timestamp(1));
+            let mut count = KeyCount::new(7, Timestamp(1), Timestamp(1));
             loop {
                 count.add(Section::Changes, &rows(0..deleted, None));
                 count.add(Section::Changes, &rows(0..30, Some("new")));
@@ -207,5 +263,33 @@ mod tests {
             assert_eq!(count.total.size_bytes, 5 * changed + 7 * unchanged);
             assert_eq!(count.has_key(), deleted < 50);
         }
+    }
+
+    #[test]
+    fn a_key_counts_as_expired_only_if_it_existed_at_the_restored_timestamp() {
+        let (at, now) = (Timestamp::from_ms(10), Timestamp::from_ms(20));
+        let row = |key: &'static str, expiry_ms| BackupRow {
+            expires_unix_ms: Timestamp::from_ms(expiry_ms).unix_ms(),
+            ..plain_row(key.into(), Some(Bytes::new()))
+        };
+        let mut count = KeyCount::new(7, at, now);
+        let deletion = plain_row("deleted".into(), None);
+        count.add(
+            Section::Changes,
+            &[deletion, row("extended", 21), row("shortened", 20)],
+        );
+        let snapshot = [
+            ("before", 10),
+            ("deleted", 15),
+            ("extended", 15),
+            ("shortened", 30),
+            ("since", 11),
+        ];
+        count.add(
+            Section::Keys,
+            &snapshot.map(|(key, expiry_ms)| row(key, expiry_ms)),
+        );
+        assert!(!count.advance());
+        assert_eq!((count.total.keys, count.total.expired_keys), (1, 2));
     }
 }
