@@ -60,7 +60,8 @@ def use(node, archive, is_restore):
     node.start()
     if is_restore:
         node.run("backup verify etcd.snapshot")
-        node.run(f"backup restore {BACKUP}")
+        # The fixtures have users, but were written without TLS.
+        node.run(f"backup restore {BACKUP} --allow-without-tls")
     else:
         features.use_history(node, notes)
         node.run(f"backup create {BACKUP} --incremental")

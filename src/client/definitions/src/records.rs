@@ -14,6 +14,18 @@ use crate::saga::keys::{saga_queues, saga_records};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ConstraintStage, KeyRange, Result, WriteConstraint};
 
+/// The key of an empty row that backups receive from a cluster with TLS. Nodes don't store it.
+pub const USES_TLS: &[u8] = b"\x00tls";
+
+/// The name of a consumer that stands for the unknown consumers of a restored backup. While it exists, a missing consumer
+/// is created only with a scan or a reset, because it may have had a backlog.
+pub const UNKNOWN_CONSUMERS: &str = "unknown-before-restore";
+
+/// Returns the ranges that backups contain only as of their own timestamps, and that a restore doesn't write as rows.
+pub fn descriptive_records() -> [KeyRange; 2] {
+    [keyspace::consumers(), KeyRange::single(USES_TLS.into())]
+}
+
 /// Returns the ranges of the system keyspace that backups contain, in key order.
 pub fn backed_up_records() -> [KeyRange; 6] {
     [

@@ -14,12 +14,12 @@ use crate::errors::OrStatus;
 use crate::pb;
 use crate::tuning::{MEMORY_TIMEOUT, PROTECT_AFTER, PROTECTION_TTL, SNAPSHOT_BLOB_BYTES};
 use kvorum_backup_format::archive;
-use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section};
+use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section, descriptive_ranges};
 use kvorum_definitions::lease_keys;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, limits};
+use kvorum_types::{ClusterVersion, KeyRange, limits};
 
 /// The memory for a page of rows, its encoding, its compressed form and its file.
 const PAGE_MEMORY_BYTES: usize = 4 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES);
@@ -44,7 +44,7 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
         let began = Instant::now();
         let owner = format!("backup/etcd-{}", manifest.ts);
         let mut protection = call.client.connection().protection(owner).with_ttl(PROTECTION_TTL);
-        for (section, mut range) in sections(&call.prefix().0) {
+        for (section, mut range) in sections(&call.prefix().0, manifest.cluster_version) {
             while !range.is_empty() {
                 if began.elapsed() >= PROTECT_AFTER {
                     protection.hold(manifest.ts).await.or_status()?;
@@ -133,11 +133,11 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
 }
 
 /// With `--etcd-prefix`, a snapshot contains only what etcd's API shows.
-fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
+fn sections(prefix: &Bytes, version: ClusterVersion) -> Vec<(Section, KeyRange)> {
     if prefix.is_empty() {
-        return BackupKind::Full.sections();
+        return BackupKind::Full.sections(version);
     }
-    vec![
+    let mut sections = vec![
         (
             Section::System,
             KeyRange::single(keyspace::ACCESS_RULES.into()),
@@ -147,7 +147,10 @@ fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
             Section::Keys,
             keyspace::user_range(&KeyRange::prefix(prefix.clone())),
         ),
-    ]
+    ];
+    let descriptive = descriptive_ranges(version).into_iter();
+    sections.extend(descriptive.map(|range| (Section::System, range)));
+    sections
 }
 
 /// Removes the first page from `range`, adds it to the manifest, and returns the contents of its file. An empty page has

@@ -14,9 +14,10 @@ mod status;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::consumers;
 use crate::tuning::MAX_PARTS_PER_SHARD;
 use kvorum_access::{AccessRules, TokenKey};
-use kvorum_definitions::records::backed_up_records;
+use kvorum_definitions::records::{USES_TLS, backed_up_records};
 use kvorum_member::internal_rows::{InternalRows, first_part};
 use kvorum_protocol::convert::{backup_row, printable};
 use kvorum_protocol::v1::session_reply::Reply;
@@ -53,7 +54,13 @@ pub async fn read(
     if range == KeyRange::single(keyspace::CLUSTER_VERSION.into()) {
         return read_cluster_version(rows, deadline).await;
     }
-    check_readable(&range)?;
+    if let Some(page) = tls_page(&range, rows.member()?.security.uses_tls()) {
+        return Ok(page);
+    }
+    // Consumers are neither written by a restore nor taken offline, so they are not among the accessible ranges.
+    if range.is_empty() || !keyspace::consumers().covers(&range) {
+        check_readable(&range)?;
+    }
 
     let at = match read.at_ts {
         0 => ReadAt::Latest,
@@ -74,6 +81,22 @@ pub async fn read(
     Ok(v1::BackupReply {
         rows: backup_rows.collect::<Result<_>>()?,
         next: page.next,
+        ..Default::default()
+    })
+}
+
+/// Returns the page for a read of [`USES_TLS`], or `None` if `range` is another one.
+pub fn tls_page(range: &KeyRange, uses_tls: bool) -> Option<v1::BackupReply> {
+    if range.start != USES_TLS {
+        return None;
+    }
+    let row = uses_tls.then(|| v1::BackupRow {
+        key: USES_TLS.into(),
+        value: Some(Bytes::new()),
+        ..Default::default()
+    });
+    Some(v1::BackupReply {
+        rows: Vec::from_iter(row),
         ..Default::default()
     })
 }
@@ -258,8 +281,12 @@ pub async fn record_completion(rows: &InternalRows, ts: u64, deadline: Instant) 
 
 /// Converts a record to the row of a backup.
 pub fn row(key: Bytes, record: Record) -> Result<v1::BackupRow> {
-    // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
-    let value = replace_token_keys(&key, record.value, TokenKey::default)?;
+    let value = if keyspace::consumers().contains(&key) {
+        consumers::backed_up_record(&key, &record.value)?
+    } else {
+        // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
+        replace_token_keys(&key, record.value, TokenKey::default)?
+    };
     Ok(backup_row(key, Record { value, ..record }))
 }
 

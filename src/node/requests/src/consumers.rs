@@ -14,14 +14,16 @@
 mod sinks;
 
 use bytes::Bytes;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use kvorum_changelog::{Cursor, CursorState};
+use kvorum_definitions::records::UNKNOWN_CONSUMERS;
 use kvorum_member::system_records::SystemRecords;
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{ClusterId, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{ClusterId, Error, ErrorKind, KeyRange, Result, Timestamp};
 
 const MAX_CONSUMERS: usize = 1000;
 /// The maximum total size of the start and end keys of a consumer's ranges. It is limited because a list of
@@ -187,7 +189,7 @@ impl Consumers<'_> {
     ///
     /// `Moved` if this node does not lead the system shard; `Denied` if another process has opened the
     /// consumer; `Invalid` if the consumer does not exist, or the cursor is malformed or earlier than the
-    /// acknowledged one.
+    /// acknowledged one; `TooOld` if a new consumer may have existed before a restore.
     pub async fn handle(&self, what: What) -> Result<v1::ConsumerReply> {
         self.records.check_leads()?;
         let consumers = match what {
@@ -219,10 +221,12 @@ impl Consumers<'_> {
         let key_ranges = validate::subscribed_ranges(&ranges)?;
 
         // The start cursor must belong to this cluster and to these ranges.
+        let mut starts_with_scan = false;
         if !start.is_empty() {
             let start = Cursor::decode(start)?;
             start.check(self.cluster, &key_ranges)?;
             check_not_future(&start, self.records.now().await?)?;
+            starts_with_scan = matches!(start.state(), CursorState::Scanning { .. });
         }
 
         // Only a new consumer counts towards the limit.
@@ -233,6 +237,11 @@ impl Consumers<'_> {
                 "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
                  `kvorum consumer drop`"
             )));
+        }
+
+        // A sink finds out from its target whether it has run before.
+        if old.is_none() && !open.reset && !starts_with_scan && open.sink.is_none() {
+            self.check_not_lost_in_restore(name).await?;
         }
 
         let change = |old: Option<ConsumerState>, now| {
@@ -259,6 +268,24 @@ impl Consumers<'_> {
             }
         };
         self.change(name, change).await
+    }
+
+    /// Fails if the missing consumer `name` may have existed in the cluster from which this one was restored.
+    async fn check_not_lost_in_restore(&self, name: &str) -> Result<()> {
+        let key = keyspace::consumer(UNKNOWN_CONSUMERS);
+        let marker: Option<ConsumerState> = self
+            .records
+            .find(&key, &record_of(UNKNOWN_CONSUMERS))
+            .await?;
+        if marker.is_none() {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster was restored from a backup that doesn't record consumers, so consumer {name} may have missed \
+             changes, and was not created. Start it with a scan (`--since scan`), or reset it to another position \
+             (`--restart`). When all earlier consumers exist again, run `kvorum consumer drop {UNKNOWN_CONSUMERS}`"
+        );
+        Err(Error::new(ErrorKind::TooOld, message))
     }
 
     async fn acknowledge(&self, acknowledge: v1::Acknowledge) -> Result<v1::ConsumerRecord> {
@@ -368,6 +395,22 @@ fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
     }
 }
 
+/// Converts the stored record of a consumer to the [`v1::ConsumerRecord`] that backups contain. It has the name, the
+/// keys and the position, and an empty report if the consumer belongs to a sink.
+pub(crate) fn backed_up_record(key: &[u8], record: &[u8]) -> Result<Bytes> {
+    let name = String::from_utf8_lossy(&key[keyspace::consumers().start.len()..]);
+    let consumer: ConsumerState = kvorum_types::codec::decode(record, &record_of(&name))?;
+    let whole = consumer.to_proto(&name)?;
+    let kept = v1::ConsumerRecord {
+        name: whole.name,
+        ranges: whole.ranges,
+        done_ts: whole.done_ts,
+        sink: whole.sink.map(|_| v1::SinkReport::default()),
+        ..Default::default()
+    };
+    Ok(kept.encode_to_vec().into())
+}
+
 /// Converts the stored record of a consumer for a recovered cluster. The consumer keeps its position, so that it
 /// receives `TooOld` instead of skipping changes.
 pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
@@ -383,7 +426,6 @@ pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_types::ErrorKind;
 
     const CLUSTER: ClusterId = ClusterId(7);
 

@@ -179,7 +179,9 @@ impl NamedConsumers<'_> {
     ///
     /// `Invalid` if the consumer exists with other keys, because earlier changes to the new keys would be
     /// missing. Also `Invalid` if the name or a range is invalid, if there are too many ranges or consumers,
-    /// or if the starting point is in the future. After these errors, nothing has changed.
+    /// or if the starting point is in the future. `TooOld` if the consumer is new and doesn't start with
+    /// [`Since::Scan`], but may have existed before the restore of a backup that doesn't record consumers.
+    /// After these errors, nothing has changed.
     pub async fn open(self, name: &str, options: SubscribeOptions) -> Result<Consumer> {
         self.client.open_consumer(name, options, false).await
     }

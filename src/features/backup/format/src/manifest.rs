@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, EncryptionKey, damaged};
 use crate::prerelease;
-use kvorum_definitions::records::backed_up_records;
+use kvorum_definitions::records::{backed_up_records, descriptive_records};
 use kvorum_protocol::v1::{BackupRow, BackupRows};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
@@ -26,10 +26,13 @@ kvorum_types::named_enum! {
 }
 
 impl BackupKind {
-    /// Returns the ranges that a backup reads at its timestamp, in key order.
-    pub fn sections(self) -> Vec<(Section, KeyRange)> {
-        let system = system_ranges().into_iter();
+    /// Returns the ranges that a backup of this version reads at its timestamp, in key order.
+    pub fn sections(self, version: ClusterVersion) -> Vec<(Section, KeyRange)> {
+        let system = system_ranges()
+            .into_iter()
+            .chain(descriptive_ranges(version));
         let mut ranges: Vec<_> = system.map(|range| (Section::System, range)).collect();
+        ranges.sort_by(|(_, a), (_, b)| a.start.cmp(&b.start));
         if self == Self::Full {
             ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
         }
@@ -38,7 +41,17 @@ impl BackupKind {
     }
 }
 
-/// Returns the ranges of the section [`Section::System`], in key order.
+/// Returns the ranges of the section [`Section::System`] whose changes are not in backups: the consumers, and the use of TLS.
+pub fn descriptive_ranges(version: ClusterVersion) -> Vec<KeyRange> {
+    if version < DESCRIPTIVE_BACKUPS {
+        return Vec::new();
+    }
+    descriptive_records().into()
+}
+
+const DESCRIPTIVE_BACKUPS: ClusterVersion = ClusterVersion(5);
+
+/// Returns the other ranges of the section [`Section::System`], in key order.
 pub fn system_ranges() -> Vec<KeyRange> {
     let mut ranges = Vec::from(backed_up_records());
     ranges.push(KeyRange::prefix(keyspace::RESTORE_PROGRESS));
@@ -63,7 +76,8 @@ pub fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Section {
-    /// Users, roles, leases, the definitions of indexes and sagas, and the records of unfinished restores.
+    /// Users, roles, leases, the definitions of indexes and sagas, and the records of unfinished restores. Since version 5,
+    /// also the consumers, and whether the cluster uses TLS.
     System,
     /// User keys at the backup's timestamp.
     Keys,
@@ -327,6 +341,11 @@ impl Manifest {
     /// restores. Backups of version 1 have neither.
     pub fn has_system_history(&self) -> bool {
         self.cluster_version > ClusterVersion::FIRST
+    }
+
+    /// Whether the backup shows which consumers existed, and whether the cluster used TLS.
+    pub fn has_descriptive_records(&self) -> bool {
+        self.cluster_version >= DESCRIPTIVE_BACKUPS
     }
 
     /// Returns the files of a section, in the order of their rows.

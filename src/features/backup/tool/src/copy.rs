@@ -125,7 +125,7 @@ impl RowCopier<'_> {
         let is_divided = !state.parts().is_empty();
         if !is_divided {
             state.manifest.resume = Some(ResumePoint::Snapshot(
-                self.source.divide(state.manifest.kind()).await?,
+                self.source.divide(state.manifest).await?,
             ));
         }
 

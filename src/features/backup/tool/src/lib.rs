@@ -46,6 +46,7 @@ pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;
 pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, unseal};
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
+pub use kvorum_definitions::records::UNKNOWN_CONSUMERS;
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
 pub use prune::{PruneReport, prune};

@@ -103,9 +103,9 @@ impl BackupSource<'_> {
     }
 
     /// Divides the snapshot of a backup into parts, in key order.
-    pub(crate) async fn divide(self, kind: BackupKind) -> Result<Vec<SnapshotPart>> {
+    pub(crate) async fn divide(self, manifest: &Manifest) -> Result<Vec<SnapshotPart>> {
         let mut parts = Vec::new();
-        for (section, mut range) in kind.sections() {
+        for (section, mut range) in manifest.kind().sections(manifest.cluster_version) {
             // The system records are small, and only a running cluster can estimate sizes.
             let client = match self {
                 Self::Cluster(client) if section != Section::System => client,

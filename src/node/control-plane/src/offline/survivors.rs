@@ -251,6 +251,9 @@ impl SurvivingData {
     ///
     /// `Corrupt` if the rows are damaged.
     pub fn backup_page(&self, range: &KeyRange) -> Result<v1::BackupReply> {
+        if let Some(page) = backup::tls_page(range, self.requires_tls) {
+            return Ok(page);
+        }
         let mut page = v1::BackupReply::default();
         let mut size_bytes = 0;
         self.visit_rows(range, |key, version| {

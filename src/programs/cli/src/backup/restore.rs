@@ -40,6 +40,10 @@ pub struct Args {
     /// its keys.
     #[arg(long)]
     allow_unfinished: bool,
+    /// Continue even if the backup is of a cluster with TLS, and this cluster has none. Everyone who can reach a node
+    /// can then read and change the restored data.
+    #[arg(long)]
+    allow_without_tls: bool,
     #[command(flatten)]
     ranges: ParallelArgs,
 }
@@ -58,6 +62,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<(), CliError> {
         without_sagas: args.without_sagas,
         allow_missing_leases: args.allow_missing_leases,
         allow_unfinished: args.allow_unfinished,
+        allow_without_tls: args.allow_without_tls,
         dry_run: args.dry_run,
     };
     let location = args.location.open(false)?;

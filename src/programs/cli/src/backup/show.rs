@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::tuning::PROGRESS_LINE_INTERVAL;
 use kvorum_backup_tool::{
     BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
-    RestoreOptions, RestoreReport,
+    RestoreOptions, RestoreReport, UNKNOWN_CONSUMERS,
 };
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
@@ -233,6 +233,18 @@ pub fn restored(
     if report.has_inferred_definitions {
         text.push("backups of version 1 lack the definitions that were both created and deleted between two backups");
     }
+    if !report.consumers.is_empty() {
+        text.push(format!(
+            "these consumers may have missed changes, and must start again with `--restart --since scan`: {}",
+            report.consumers.join(", ")
+        ));
+    }
+    if report.has_unknown_consumers {
+        text.push(format!(
+            "the backup doesn't record its consumers, so each consumer must start with `--since scan` or `--restart`, \
+             until you run `kvorum consumer drop {UNKNOWN_CONSUMERS}`"
+        ));
+    }
     for warning in &report.index_warnings {
         text.push(warning);
     }
@@ -265,6 +277,7 @@ pub fn restored(
 
     let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
+            .and(fields!(report => consumers, has_unknown_consumers))
             .and(fields!(collisions => kept_users, renamed_roles))
             .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup, expired_keys))
             .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));

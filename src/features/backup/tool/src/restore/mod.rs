@@ -1,10 +1,10 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
 //! 1. Choose the backups (`plan`), determine the system records at the restored timestamp (`system_state`), and check
-//!    that there is something to restore (`size`).
+//!    that there is something to restore (`size`), and that nobody gains `access`.
 //! 2. Store a progress record in the cluster, take the target offline, and check that it is empty.
 //! 3. Verify all files that are needed (`checks`, `files`), and check that no key would lose its lease (`orphans`), or be
-//!    rejected by an index (`unique`). Move the cluster's time past the backups (`time`).
+//!    rejected by an index (`unique`). Move the cluster's time past the backups (`time`), and create the `consumers`.
 //! 4. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
 //!    changes. Between steps, update the progress record.
 //! 5. Discard the cluster's history, and write the leases and the definitions (`system`).
@@ -19,7 +19,9 @@
 //! lost cluster can't continue at their timestamps. The restore of a prefix keeps the history, unless the backup is of
 //! another cluster and the target has no other keys.
 
+mod access;
 mod checks;
+mod consumers;
 mod files;
 mod options;
 mod orphans;
@@ -91,6 +93,10 @@ pub struct RestoreReport {
     pub index_warnings: Vec<String>,
     /// The users and roles whose names the cluster already used.
     pub collisions: NameCollisions,
+    /// The names of the backup's consumers of the restored keys. They must be reset.
+    pub consumers: Vec<String>,
+    /// Whether the backup doesn't record its consumers, so that each missing consumer must start with a scan or a reset.
+    pub has_unknown_consumers: bool,
     /// How far the cluster's time was moved ahead, because it was behind the backups.
     pub advanced_ms: u64,
 }
@@ -104,7 +110,8 @@ pub struct RestoreReport {
 /// - `Invalid` if no backup covers the timestamp, if there is nothing to restore, if the target is not empty, if keys
 ///   would be missing (see [`RestoreOptions`]) or too long, or if a unique index would reject them. Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
-/// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
+/// - `Denied` if this program or the cluster doesn't support the version of the backup, or if the cluster lacks the
+///   backup's TLS. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
 /// - `Unavailable` or `Undetermined` if the cluster or the storage fails. The restore can then be continued.
 pub async fn restore(
@@ -157,6 +164,9 @@ pub async fn restore(
         parallelism: parallelism.max(1),
         progress,
     };
+    if !options.allow_without_tls {
+        running.check_tls().await?;
+    }
     running.check_online_target().await?;
     if options.dry_run {
         return running.dry_run().await;
@@ -254,6 +264,7 @@ impl RunningRestore<'_> {
 
     async fn dry_run(mut self) -> Result<RestoreReport> {
         self.rehearse().await?;
+        self.choose_consumers()?;
         self.report.may_lack_keys = self.may_lack_keys();
         let client = self.writer.client;
         if let Some(prefix) = &self.state.options.prefix {
@@ -306,7 +317,7 @@ impl RunningRestore<'_> {
     }
 
     /// Checks the target again, because a client or another restore may have written to it before it went offline. Unless
-    /// it is occupied, also checks the files, and moves the cluster's time.
+    /// it is occupied, also checks the files, moves the cluster's time, and creates the consumers.
     async fn check_offline_target(&mut self) -> Result<TargetContents> {
         if self.state.is_target_untouched
             && plan::check_target(&self.writer, &self.state.options).await?
@@ -322,6 +333,7 @@ impl RunningRestore<'_> {
         let connection = self.writer.client.connection();
         connection.advance_time_past(advance.past).await?;
         self.report.advanced_ms = advance.ahead_ms;
+        self.create_consumers().await?;
         Ok(self.plan.target)
     }
 

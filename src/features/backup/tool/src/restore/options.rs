@@ -23,6 +23,8 @@ pub struct RestoreOptions {
     /// Restores even if an import or the restore of a prefix was unfinished at the restored timestamp, and leaves out its
     /// keys.
     pub allow_unfinished: bool,
+    /// Restores the backup of a cluster with TLS even if the target has no TLS, and so checks no users.
+    pub allow_without_tls: bool,
     /// Checks the backup and the target, and reports what would be restored, but writes nothing.
     pub dry_run: bool,
 }

@@ -126,7 +126,7 @@ pub(super) async fn collisions(client: &Client, users: &BackupRow) -> Result<Nam
     Ok(collisions)
 }
 
-fn decode_users(record: Option<&[u8]>) -> Result<AccessRules> {
+pub(super) fn decode_users(record: Option<&[u8]>) -> Result<AccessRules> {
     match record {
         Some(record) => codec::decode(record, "the record of users and roles"),
         None => Ok(AccessRules::default()),

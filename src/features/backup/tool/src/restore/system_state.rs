@@ -18,15 +18,16 @@ use kvorum_backup_format::manifest::{Manifest, Section};
 use kvorum_definitions::index::CatalogueEntry;
 use kvorum_definitions::index::keys::index_records;
 use kvorum_definitions::lease_keys;
+use kvorum_definitions::records::descriptive_records;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyPrefix, KeyRange, Result, Timestamp};
 
-type Records = BTreeMap<Bytes, BackupRow>;
+pub(super) type Records = BTreeMap<Bytes, BackupRow>;
 
 pub(super) struct SystemState {
-    /// The records, without those of restores.
+    /// The records, without those of restores and the descriptive ones.
     pub records: Records,
     /// Whether the records are inferred. Those that existed only between the two backups are then missing.
     pub is_inferred: bool,
@@ -34,6 +35,8 @@ pub(super) struct SystemState {
     pub unfinished: Vec<KeyPrefix>,
     /// Whether a backup of version 1 reports an unfinished restore or import, whose prefix it doesn't have.
     pub has_unknown_unfinished: bool,
+    /// The rows of consumers and of the use of TLS, from the backups before and after the timestamp.
+    pub descriptive: Records,
 }
 
 impl SystemState {
@@ -44,10 +47,16 @@ impl SystemState {
         let prefix = plan.state.options.source_prefix();
         let before = plan.backup_before();
         let mut records = read_records(location, before.unwrap_or(last)).await?;
+        let mut descriptive = take_descriptive(&mut records);
+        if before.is_some() && last.has_descriptive_records() {
+            descriptive.extend(take_descriptive(&mut read_records(location, last).await?));
+        }
         let is_inferred = before.is_some() && !last.has_system_history();
         if is_inferred {
+            let mut later = read_records(location, last).await?;
+            descriptive.extend(take_descriptive(&mut later));
             let unknown;
-            (records, unknown) = infer(records, read_records(location, last).await?, at)?;
+            (records, unknown) = infer(records, later, at)?;
             if let (Some(key), None) = (unknown.first(), prefix) {
                 return Err(unknown_definition(key, last));
             }
@@ -72,6 +81,7 @@ impl SystemState {
             records,
             is_inferred,
             unfinished,
+            descriptive,
             has_unknown_unfinished: around
                 .any(|backup| backup.lacks_keys && !backup.has_system_history()),
         })
@@ -88,6 +98,14 @@ impl SystemState {
         let incomplete = self.unfinished.iter().map(|prefix| key_range(Some(prefix)));
         key_range(prefix).without(&KeyRange::merge(incomplete.collect()))
     }
+}
+
+fn take_descriptive(records: &mut Records) -> Records {
+    let ranges = descriptive_records();
+    let is_descriptive = |key: &Bytes| ranges.iter().any(|range| range.contains(key));
+    records
+        .extract_if(.., |key, _| is_descriptive(key))
+        .collect()
 }
 
 async fn read_records(location: &BackupLocation, backup: &Manifest) -> Result<Records> {
