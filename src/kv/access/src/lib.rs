@@ -24,6 +24,6 @@ pub use identity::{AcceptedCertificates, KeyFingerprint, UserIdentity, name_of_a
 pub use logouts::{Logout, RevokedTokens, TokenId};
 pub use permissions::Permissions;
 pub use rules::{
-    AccessChange, AccessRules, NODE_USER, NameCollisions, ROOT_USER, TokenKey, UserQuota,
-    UserRecord, check_user_name,
+    AccessChange, AccessRules, NODE_USER, NameCollisions, ROOT_USER, RevokedAccess, TokenKey,
+    UserQuota, UserRecord, check_user_name,
 };

@@ -105,6 +105,23 @@ impl Permissions {
         self.has_grant(level, scope, |grant| grant.matches(name))
     }
 
+    /// Whether the user may do everything that `grant` allows.
+    pub(crate) fn includes(&self, grant: &Grant) -> bool {
+        match grant.keys() {
+            Some(keys) if grant.scope == GrantScope::WriteOnlyRange => self.allows_change(&keys),
+            Some(keys) => {
+                self.allows_range(grant.level, &keys)
+                    && self.allows_any(grant.level, GrantScope::Keys)
+            }
+            // As a name, the pattern `ab*` matches exactly the patterns that include it, such as `a*` and `ab*`.
+            None => self.allows(
+                grant.level,
+                grant.scope,
+                &String::from_utf8_lossy(&grant.target),
+            ),
+        }
+    }
+
     /// Whether the user may access all objects in a scope.
     pub fn allows_all(&self, level: AccessLevel, scope: GrantScope) -> bool {
         self.has_grant(level, scope, |grant| grant.target == "*")

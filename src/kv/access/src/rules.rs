@@ -1,5 +1,7 @@
 //! The record with all users and roles, and its changes.
 
+mod revocations;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +12,8 @@ use super::logouts::{Logout, MAX_LOGOUTS_PER_USER, RevokedTokens};
 use super::permissions::Permissions;
 use kvorum_types::codec::{self, Replaces};
 use kvorum_types::{Error, Result, limits};
+
+pub use revocations::RevokedAccess;
 
 /// The built-in user who may do everything. This user can authenticate only with a certificate.
 pub const ROOT_USER: &str = "root";

@@ -44,6 +44,12 @@ pub struct Args {
     /// can then read and change the restored data.
     #[arg(long)]
     allow_without_tls: bool,
+    /// With --at, also restore the users, passwords, certificates and grants that later backups no longer have.
+    #[arg(long, requires = "at")]
+    allow_revoked_access: bool,
+    /// With --at, continue even if the newest backups can't be read. Access that only they have revoked returns.
+    #[arg(long, requires = "at")]
+    allow_unreadable_backups: bool,
     #[command(flatten)]
     ranges: ParallelArgs,
 }
@@ -63,6 +69,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<(), CliError> {
         allow_missing_leases: args.allow_missing_leases,
         allow_unfinished: args.allow_unfinished,
         allow_without_tls: args.allow_without_tls,
+        allow_revoked_access: args.allow_revoked_access,
+        allow_unreadable_backups: args.allow_unreadable_backups,
         dry_run: args.dry_run,
     };
     let location = args.location.open(false)?;

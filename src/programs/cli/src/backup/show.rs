@@ -251,6 +251,7 @@ pub fn restored(
 
     let RestoreReport {
         collisions,
+        revoked,
         advanced_ms,
         ..
     } = report;
@@ -258,6 +259,36 @@ pub fn restored(
         text.push(format!(
             "these users {were} restored, because the cluster already has them or has dropped them: {}",
             collisions.kept_users.join(", ")
+        ));
+    }
+    for (names, what) in [
+        (
+            &revoked.dropped_users,
+            format!("these users {were} restored, because they were dropped later"),
+        ),
+        (
+            &revoked.users_without_password,
+            format!(
+                "the passwords of these users {were} restored, because they were changed later"
+            ),
+        ),
+        (
+            &revoked.restricted_users,
+            "these users lack the roles or certificates that they lost later".to_owned(),
+        ),
+        (
+            &revoked.restricted_roles,
+            "these roles were dropped later, or lack the grants that they lost later".to_owned(),
+        ),
+    ] {
+        if !names.is_empty() {
+            text.push(format!("{what}: {}", itertools::join(names, ", ")));
+        }
+    }
+    if !report.unreadable_backups.is_empty() {
+        text.push(format!(
+            "check the users, because these later backups can't be read, and may have revoked their access: {}",
+            report.unreadable_backups.join(", ")
         ));
     }
     for (old, new) in &collisions.renamed_roles {
@@ -277,7 +308,8 @@ pub fn restored(
 
     let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
-            .and(fields!(report => consumers, has_unknown_consumers))
+            .and(fields!(report => consumers, has_unknown_consumers, unreadable_backups))
+            .and(fields!(revoked => dropped_users, users_without_password, restricted_users, restricted_roles))
             .and(fields!(collisions => kept_users, renamed_roles))
             .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup, expired_keys))
             .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));

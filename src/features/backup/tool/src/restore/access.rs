@@ -1,11 +1,17 @@
-//! Keeps a restore from giving anyone access that they didn't have in the backup's cluster.
+//! Keeps a restore from giving anyone access that the backup's cluster denies.
+//!
+//! The target must check users if that cluster did. And a restore to an earlier time doesn't undo revocations: the
+//! restored users keep only the access that the newest backup still gives them.
 
 use super::RunningRestore;
+use super::plan::check_version;
 use super::system::decode_users;
-use crate::target::read_value;
+use crate::catalogue::{BackupEntry, BackupState};
+use crate::target::{plain_row, read_value};
 use kvorum_access::AccessRules;
+use kvorum_backup_format::manifest::{Manifest, Section};
 use kvorum_definitions::records::USES_TLS;
-use kvorum_types::codec::keyspace;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 impl RunningRestore<'_> {
@@ -45,4 +51,75 @@ impl RunningRestore<'_> {
              and users, add --allow-without-tls"
         )))
     }
+
+    /// Removes the access that later backups have revoked from the restored users and roles. Fails if the newest of these
+    /// backups can't be read, unless `skips_unreadable` is set.
+    pub(super) async fn apply_later_revocations(&mut self, skips_unreadable: bool) -> Result<()> {
+        let mut rules = self.restored_rules()?;
+        if self.state.options.prefix.is_some() || (rules.users.is_empty() && rules.roles.is_empty())
+        {
+            return Ok(());
+        }
+
+        let (at, entries) = (self.plan.at, self.entries);
+        for entry in entries.iter().rev().take_while(|entry| entry.ts > at) {
+            let (backup, later) = match self.read_rules(entry).await? {
+                Ok(Some(found)) => found,
+                Ok(None) => continue,
+                Err(_) if skips_unreadable => {
+                    self.report.unreadable_backups.push(entry.id.clone());
+                    continue;
+                }
+                Err(error) => return Err(unknown_revocations(entry, &error)),
+            };
+
+            let before = rules.clone();
+            rules.apply_revocations(&later, &mut self.report.revoked);
+            if rules != before {
+                // The record may now need the formats of that backup.
+                check_version(self.writer.client, backup).await?;
+                let row = plain_row(
+                    keyspace::ACCESS_RULES.into(),
+                    Some(codec::encode(&rules).into()),
+                );
+                self.system.records.insert(row.key.clone(), row);
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Returns the users and roles in a backup. `None` if it is of another cluster, or has not copied them. The outer error
+    /// is a failure of the storage, and the inner one a problem of this backup.
+    async fn read_rules<'e>(
+        &self,
+        entry: &'e BackupEntry,
+    ) -> Result<Result<Option<(&'e Manifest, AccessRules)>>> {
+        let backup = match (&entry.state, entry.manifest()) {
+            (BackupState::Incomplete(Some(backup)), _) | (_, Ok(backup)) => backup,
+            (_, Err(error)) => return Ok(Err(error)),
+        };
+        if backup.cluster_id != self.state.cluster_id {
+            return Ok(Ok(None));
+        }
+        for file in backup.files_of(Section::System) {
+            let rows = match self.location.read_rows(&entry.id, file).await? {
+                Ok(rows) => rows,
+                Err(error) => return Ok(Err(error)),
+            };
+            if let Some(row) = rows.iter().find(|row| row.key == keyspace::ACCESS_RULES) {
+                return Ok(decode_users(row.value.as_deref()).map(|rules| Some((backup, rules))));
+            }
+        }
+        Ok(Ok(None))
+    }
+}
+
+fn unknown_revocations(later: &BackupEntry, cause: &Error) -> Error {
+    let message = format!(
+        "the later backup {} may have dropped users or revoked their access, but can't be read: {cause}. Nothing was \
+         written: make it readable, or add --allow-unreadable-backups, and check the users afterwards",
+        later.id
+    );
+    Error::new(cause.kind, message)
 }

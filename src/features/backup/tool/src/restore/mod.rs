@@ -49,7 +49,7 @@ use crate::target::{covering_indexes, last_of_each_key};
 use crate::tuning::MAX_SNAPSHOT_CHECKPOINTS;
 use checks::Verification;
 use files::NeededFile;
-use kvorum_access::NameCollisions;
+use kvorum_access::{NameCollisions, RevokedAccess};
 use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
@@ -93,6 +93,10 @@ pub struct RestoreReport {
     pub index_warnings: Vec<String>,
     /// The users and roles whose names the cluster already used.
     pub collisions: NameCollisions,
+    /// The users and roles that have lost access, because a later backup doesn't give it.
+    pub revoked: RevokedAccess,
+    /// The ids of the later backups whose revocations are unknown; see [`RestoreOptions::allow_unreadable_backups`].
+    pub unreadable_backups: Vec<String>,
     /// The names of the backup's consumers of the restored keys. They must be reset.
     pub consumers: Vec<String>,
     /// Whether the backup doesn't record its consumers, so that each missing consumer must start with a scan or a reset.
@@ -168,6 +172,11 @@ pub async fn restore(
         running.check_tls().await?;
     }
     running.check_online_target().await?;
+    if !options.allow_revoked_access {
+        running
+            .apply_later_revocations(options.allow_unreadable_backups)
+            .await?;
+    }
     if options.dry_run {
         return running.dry_run().await;
     }

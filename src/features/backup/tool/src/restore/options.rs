@@ -25,6 +25,10 @@ pub struct RestoreOptions {
     pub allow_unfinished: bool,
     /// Restores the backup of a cluster with TLS even if the target has no TLS, and so checks no users.
     pub allow_without_tls: bool,
+    /// Restores users and roles as they were, even if later backups have dropped them, or revoked some of their access.
+    pub allow_revoked_access: bool,
+    /// Restores users and roles even if later backups can't be read. Only the revocations in the others then apply.
+    pub allow_unreadable_backups: bool,
     /// Checks the backup and the target, and reports what would be restored, but writes nothing.
     pub dry_run: bool,
 }

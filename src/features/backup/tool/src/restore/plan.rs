@@ -191,7 +191,7 @@ fn chain_of_interrupted<'a>(
 }
 
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
-async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
+pub(super) async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
     let needed = last.cluster_version;
     let cluster = BackupSource::Cluster(client);
     let mut actual = cluster.cluster_version().await?;
