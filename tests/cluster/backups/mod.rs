@@ -5,6 +5,7 @@ mod checks;
 mod mock_bucket;
 mod offline;
 mod providers;
+mod restores;
 mod s3;
 mod storage;
 

@@ -48,13 +48,14 @@ const MAX_MARKS: usize = 2048;
 pub async fn read(
     rows: &InternalRows,
     read: v1::BackupRead,
+    uses_tls: bool,
     deadline: Instant,
 ) -> Result<v1::BackupReply> {
     let range = KeyRange::new(read.start, Some(read.end));
     if range == KeyRange::single(keyspace::CLUSTER_VERSION.into()) {
         return read_cluster_version(rows, deadline).await;
     }
-    if let Some(page) = tls_page(&range, rows.member()?.security.uses_tls()) {
+    if let Some(page) = tls_page(&range, uses_tls) {
         return Ok(page);
     }
     // Consumers are neither written by a restore nor taken offline, so they are not among the accessible ranges.

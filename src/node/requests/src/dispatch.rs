@@ -254,7 +254,9 @@ impl Dispatcher {
         match what {
             What::Read(read) => {
                 let _guard = self.node.in_flight.begin_read()?;
-                backup::read(rows, read, deadline).await.map(Reply::Backup)
+                backup::read(rows, read, self.node.security.uses_tls(), deadline)
+                    .await
+                    .map(Reply::Backup)
             }
             What::Changes(changes) => {
                 let _guard = self.node.in_flight.begin_read()?;

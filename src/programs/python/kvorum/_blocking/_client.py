@@ -576,7 +576,8 @@ class Client:
         Raises:
             UndeterminedError: The consumer may have been opened or reset. Repeat the call.
             InvalidError: The consumer exists with other prefixes, an argument is invalid, or a limit is exceeded.
-            TooOldError: `since` is a cursor from another cluster.
+            TooOldError: `since` is a cursor from another cluster. Or the consumer is new, but may have existed
+                before a restore: use `since="scan"` or `reset`.
             ValueError: `since` is an unknown string.
         """
         ranges = [_convert.key_range(prefix) for prefix in prefixes]
