@@ -40,12 +40,13 @@ mod import;
 mod restore;
 mod tuning;
 
-pub use abandon::{abandon_restore, unfinished_restore};
+pub use abandon::{abandon_restore, has_unfinished_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, RestoreGap, gaps, list};
 pub use create::{BackupOptions, CreatedBackup, create};
 pub use import::ImportTarget;
 pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, unseal};
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
+pub use kvorum_definitions::records::UNKNOWN_CONSUMERS;
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
 pub use prune::{PruneReport, prune};

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::tuning::PROGRESS_LINE_INTERVAL;
 use kvorum_backup_tool::{
     BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
-    RestoreOptions, RestoreReport,
+    RestoreOptions, RestoreReport, UNKNOWN_CONSUMERS,
 };
 use kvorum_command::context::CliContext;
 use kvorum_command::exit::{CliError, Exit};
@@ -187,11 +187,27 @@ pub fn restored(
             size.keys, size.size_bytes
         ));
         if options.as_prefix.is_some() && size.leased_keys > 0 {
+            let result = if options.without_expiry {
+                "never expire"
+            } else {
+                "expire one time to live after the restored time"
+            };
             text.push(format!(
-                "keys that lose their lease, and so no longer expire: {}",
+                "keys that lose their lease, and {result}: {}",
                 size.leased_keys
             ));
         }
+    }
+    if let Some(count @ 1..) = report.expired_keys {
+        text.push(format!(
+            "keys that {were} restored, because they have expired since that time: {count}. To get permanent copies, \
+             use --as-prefix with --without-expiry"
+        ));
+    }
+    if let Some(backup) = &report.replaced_backup {
+        text.push(format!(
+            "the interrupted restore of backup {backup} is outdated, so its data {was} replaced"
+        ));
     }
     if !report.offline_indexes.is_empty() {
         text.push(format!(
@@ -217,12 +233,25 @@ pub fn restored(
     if report.has_inferred_definitions {
         text.push("backups of version 1 lack the definitions that were both created and deleted between two backups");
     }
+    if !report.consumers.is_empty() {
+        text.push(format!(
+            "these consumers may have missed changes, and must start again with `--restart --since scan`: {}",
+            report.consumers.join(", ")
+        ));
+    }
+    if report.has_unknown_consumers {
+        text.push(format!(
+            "the backup doesn't record its consumers, so each consumer must start with `--since scan` or `--restart`, \
+             until you run `kvorum consumer drop {UNKNOWN_CONSUMERS}`"
+        ));
+    }
     for warning in &report.index_warnings {
         text.push(warning);
     }
 
     let RestoreReport {
         collisions,
+        revoked,
         advanced_ms,
         ..
     } = report;
@@ -230,6 +259,36 @@ pub fn restored(
         text.push(format!(
             "these users {were} restored, because the cluster already has them or has dropped them: {}",
             collisions.kept_users.join(", ")
+        ));
+    }
+    for (names, what) in [
+        (
+            &revoked.dropped_users,
+            format!("these users {were} restored, because they were dropped later"),
+        ),
+        (
+            &revoked.users_without_password,
+            format!(
+                "the passwords of these users {were} restored, because they were changed later"
+            ),
+        ),
+        (
+            &revoked.restricted_users,
+            "these users lack the roles or certificates that they lost later".to_owned(),
+        ),
+        (
+            &revoked.restricted_roles,
+            "these roles were dropped later, or lack the grants that they lost later".to_owned(),
+        ),
+    ] {
+        if !names.is_empty() {
+            text.push(format!("{what}: {}", itertools::join(names, ", ")));
+        }
+    }
+    if !report.unreadable_backups.is_empty() {
+        text.push(format!(
+            "check the users, because these later backups can't be read, and may have revoked their access: {}",
+            report.unreadable_backups.join(", ")
         ));
     }
     for (old, new) in &collisions.renamed_roles {
@@ -249,8 +308,10 @@ pub fn restored(
 
     let mut object =
         fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys, has_inferred_definitions)
+            .and(fields!(report => consumers, has_unknown_consumers, unreadable_backups))
+            .and(fields!(revoked => dropped_users, users_without_password, restricted_users, restricted_roles))
             .and(fields!(collisions => kept_users, renamed_roles))
-            .and(fields!(report => offline_indexes, partly_checked_indexes))
+            .and(fields!(report => offline_indexes, partly_checked_indexes, replaced_backup, expired_keys))
             .and(json!({ "ts": report.at.0, "time": time(report.at), "resumed": report.was_resumed, "dry_run": options.dry_run }));
     if let Some(size) = report.size {
         object = object.and(fields!(size => keys, size_bytes, leased_keys));

@@ -26,16 +26,18 @@ impl RowChecks {
     }
 }
 
-/// Whether a verification stores its progress in the cluster, so that a later command can continue it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verification {
+    /// Stores its progress in the cluster, so that a later command can continue it.
     Resumable,
     ReadOnly,
+    /// Follows an earlier command's verification. That command may have allowed missing leases, and others may have ended since.
+    LeasesOnly,
 }
 
 impl RunningRestore<'_> {
-    /// Checks that the restored state is whole, and not empty. This reads only some of the files.
-    pub(super) async fn check_contents(&self) -> Result<()> {
+    /// Checks that no import or restore was unfinished at the restored timestamp, unless the options allow that.
+    pub(super) fn check_complete(&self) -> Result<()> {
         let at = self.plan.at;
         if let Some(prefix) = self.system.unfinished.first()
             && !self.allows_unfinished
@@ -46,16 +48,29 @@ impl RunningRestore<'_> {
                 printable(&prefix.bytes)
             )));
         }
-        self.check_not_within_unknown_import()?;
+        self.check_not_within_unknown_import()
+    }
 
+    /// Checks that there is something to restore. This reads only some of the files.
+    pub(super) async fn check_not_empty(&self) -> Result<()> {
+        let at = self.plan.at;
         let has_prefix = self.state.options.prefix.is_some();
         let has_sagas = self
             .files
             .iter()
             .any(|needed| needed.file.section == Section::Sagas);
         let has_records = !has_prefix && !self.system.records.is_empty();
-        if has_sagas || has_records || self.has_keys().await? {
+        if has_sagas || has_records {
             return Ok(());
+        }
+        let Some(expired_keys) = self.only_expired_keys().await? else {
+            return Ok(());
+        };
+        if expired_keys > 0 {
+            return Err(Error::invalid(format!(
+                "all keys to restore ({expired_keys}) existed at {at}, but have expired since. Nothing was written: to get \
+                 permanent copies of them, use --prefix with --as-prefix and --without-expiry"
+            )));
         }
         let (what, advice) = if has_prefix {
             ("no keys with this prefix", "check the prefix")
@@ -93,7 +108,9 @@ impl RunningRestore<'_> {
     pub(super) async fn rehearse(&mut self) -> Result<()> {
         self.state.files_verified = 0;
         self.check_files(Verification::ReadOnly).await?;
-        self.report.size = Some(self.measure_keys().await?);
+        let size = self.measure_keys().await?;
+        self.report.size = Some(size);
+        self.report.expired_keys = Some(size.expired_keys);
         let advance = self.time_advance().await?;
         self.report.advanced_ms = advance.ahead_ms;
         advance.check_limit()
@@ -103,16 +120,16 @@ impl RunningRestore<'_> {
     pub(super) async fn check_files(&mut self, verification: Verification) -> Result<()> {
         let client = self.writer.client;
         let prefix = self.state.options.prefix.clone();
-        // If an earlier command has written rows, it has already accepted the loss of keys.
-        let is_new = self.plan.target != TargetContents::Interrupted;
         let mut checks = RowChecks {
             orphans: None,
             unique: Vec::new(),
         };
-        if is_new && !self.allows_missing_leases {
+        if !self.allows_missing_leases {
             checks.orphans = self.orphan_counter().await?;
         }
-        if let Some(prefix) = &prefix {
+        if let Some(prefix) = &prefix
+            && verification != Verification::LeasesOnly
+        {
             checks.unique = UniqueCheck::for_prefix(client, prefix).await?;
         }
 
@@ -129,10 +146,7 @@ impl RunningRestore<'_> {
         self.report.partly_checked_indexes = partial
             .map(|unique| unique.index_name().to_owned())
             .collect();
-        if is_new {
-            self.check_not_within_unknown_import()?;
-        }
-        Ok(())
+        self.check_not_within_unknown_import()
     }
 
     /// Returns how far the cluster's time must move. Fails if that is too far for a cluster with other keys.
@@ -232,8 +246,12 @@ impl RunningRestore<'_> {
             "the cluster already has keys with this prefix. Nothing was written. The backup is intact: {beside}"
         );
         let is_certain = self.report.partly_checked_indexes.is_empty()
+            && self.report.expired_keys == Some(0)
             && !self.may_lack_keys()
             && !self.allows_missing_leases;
+        if let Some(count @ 1..) = self.report.expired_keys {
+            message += &format!(". Of its keys, {count} have expired since {at}");
+        }
         if is_certain {
             message += &format!(
                 ". It can also replace the live keys with those at {at}, but it lacks their later changes. To do so, save \

@@ -1,10 +1,10 @@
 //! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
 //! 1. Choose the backups (`plan`), determine the system records at the restored timestamp (`system_state`), and check
-//!    that there is something to restore (`size`).
+//!    that there is something to restore (`size`), and that nobody gains `access`.
 //! 2. Store a progress record in the cluster, take the target offline, and check that it is empty.
 //! 3. Verify all files that are needed (`checks`, `files`), and check that no key would lose its lease (`orphans`), or be
-//!    rejected by an index (`unique`). Move the cluster's time past the backups (`time`).
+//!    rejected by an index (`unique`). Move the cluster's time past the backups (`time`), and create the `consumers`.
 //! 4. Write the keys and the sagas, in *steps*. A step writes one file of each of several key ranges, or one file of
 //!    changes. Between steps, update the progress record.
 //! 5. Discard the cluster's history, and write the leases and the definitions (`system`).
@@ -13,12 +13,15 @@
 //! A dry run makes the checks of steps 1 to 3 without writing. So does a restore under another prefix (`rename`) before
 //! step 2, because the indexes that go offline with its target may also cover the live keys.
 //!
-//! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. The
+//! A *command* is one invocation of [`restore`]. If it is interrupted, a later one continues at the progress record. If
+//! there is a newer backup by then, the later command makes the same checks, deletes the rows so far, and begins again. The
 //! cluster's *history* is the old versions of its keys, and its changelog. It is discarded, so that the clients of the
 //! lost cluster can't continue at their timestamps. The restore of a prefix keeps the history, unless the backup is of
 //! another cluster and the target has no other keys.
 
+mod access;
 mod checks;
+mod consumers;
 mod files;
 mod options;
 mod orphans;
@@ -33,10 +36,11 @@ mod unique;
 pub use options::RestoreOptions;
 pub use size::RestoredSize;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{try_join, try_join_all};
 
+use crate::abandon::delete_rows;
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::{ReportProgress, file_counter};
@@ -45,7 +49,7 @@ use crate::target::{covering_indexes, last_of_each_key};
 use crate::tuning::MAX_SNAPSHOT_CHECKPOINTS;
 use checks::Verification;
 use files::NeededFile;
-use kvorum_access::NameCollisions;
+use kvorum_access::{NameCollisions, RevokedAccess};
 use kvorum_backup_format::manifest::{DataFile, Section};
 use kvorum_client::Client;
 use kvorum_protocol::v1::BackupRow;
@@ -64,8 +68,11 @@ pub struct RestoreReport {
     pub backups: Vec<String>,
     /// The number of user keys that were written. A key can count several times if it was changed.
     pub writes: u64,
-    /// The size of the restored state. Only dry runs and new restores under another prefix determine it.
+    /// The size of the restored state. Only dry runs, and restores that rehearse before they write, determine it.
     pub size: Option<RestoredSize>,
+    /// The number of keys that are missing because they have expired since `at`. `None` if an earlier command had
+    /// completed the restore.
+    pub expired_keys: Option<u64>,
     /// The names of the indexes that cover the written prefix, and so refuse queries during the restore. Only dry runs
     /// determine them.
     pub offline_indexes: Vec<String>,
@@ -73,6 +80,8 @@ pub struct RestoreReport {
     pub partly_checked_indexes: Vec<String>,
     /// Whether an interrupted restore was continued.
     pub was_resumed: bool,
+    /// The backup of an interrupted restore whose rows were deleted, because they were outdated.
+    pub replaced_backup: Option<String>,
     /// Whether [`RestoreOptions::allow_unfinished`] was needed.
     pub may_lack_keys: bool,
     /// Whether the timestamp is between two backups of version 1, which lack the definitions that existed only between
@@ -84,12 +93,20 @@ pub struct RestoreReport {
     pub index_warnings: Vec<String>,
     /// The users and roles whose names the cluster already used.
     pub collisions: NameCollisions,
+    /// The users and roles that have lost access, because a later backup doesn't give it.
+    pub revoked: RevokedAccess,
+    /// The ids of the later backups whose revocations are unknown; see [`RestoreOptions::allow_unreadable_backups`].
+    pub unreadable_backups: Vec<String>,
+    /// The names of the backup's consumers of the restored keys. They must be reset.
+    pub consumers: Vec<String>,
+    /// Whether the backup doesn't record its consumers, so that each missing consumer must start with a scan or a reset.
+    pub has_unknown_consumers: bool,
     /// How far the cluster's time was moved ahead, because it was behind the backups.
     pub advanced_ms: u64,
 }
 
 /// Restores a backup into an empty cluster, or into an empty prefix. Continues an interrupted restore with the same
-/// options. The restored data is offline for clients until it is complete. Up to `parallelism` key ranges are
+/// options, or begins it again if there is a newer backup. The restored data is offline for clients until it is complete. Up to `parallelism` key ranges are
 /// written at the same time, and each needs memory for two files.
 ///
 /// # Errors
@@ -97,7 +114,8 @@ pub struct RestoreReport {
 /// - `Invalid` if no backup covers the timestamp, if there is nothing to restore, if the target is not empty, if keys
 ///   would be missing (see [`RestoreOptions`]) or too long, or if a unique index would reject them. Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written, unless the damage followed the verification.
-/// - `Denied` if this program or the cluster doesn't support the version of the backup. Nothing was written.
+/// - `Denied` if this program or the cluster doesn't support the version of the backup, or if the cluster lacks the
+///   backup's TLS. Nothing was written.
 /// - `Conflict` if another command has continued or abandoned the restore.
 /// - `Unavailable` or `Undetermined` if the cluster or the storage fails. The restore can then be continued.
 pub async fn restore(
@@ -111,7 +129,7 @@ pub async fn restore(
     let mut writer = RestoreWriter::open(client, recorded.prefix.as_ref()).await?;
     if options.dry_run {
         check_not_complete(&writer)?;
-    } else if let Some(report) = end_earlier_command(&mut writer, &recorded).await? {
+    } else if let Some(report) = end_earlier_command(&mut writer, location, &recorded).await? {
         return Ok(report);
     }
 
@@ -123,13 +141,17 @@ pub async fn restore(
     }
     let files = files::needed_files(&plan)?;
     let system = SystemState::read(location, &plan).await?;
+    let outdated = writer
+        .progress()?
+        .filter(|_| plan.target == TargetContents::Outdated);
     let mut running = RunningRestore {
         writer,
         location,
         entries: &entries,
         files: &files,
         keys: system.complete_keys(prefix),
-        renaming: Renaming::new(&plan.state.options, &system),
+        renaming: Renaming::new(&plan, &system)?,
+        first_expiries_unix_ms: BTreeMap::new(),
         system,
         state: plan.state.clone(),
         report: RestoreReport {
@@ -137,6 +159,7 @@ pub async fn restore(
             backups: plan.chain.iter().map(|backup| backup.id()).collect(),
             was_resumed: plan.target == TargetContents::Interrupted
                 || plan.state.files_verified > 0,
+            replaced_backup: outdated.as_ref().map(|earlier| earlier.backup.clone()),
             ..RestoreReport::default()
         },
         plan,
@@ -145,11 +168,19 @@ pub async fn restore(
         parallelism: parallelism.max(1),
         progress,
     };
+    if !options.allow_without_tls {
+        running.check_tls().await?;
+    }
     running.check_online_target().await?;
+    if !options.allow_revoked_access {
+        running
+            .apply_later_revocations(options.allow_unreadable_backups)
+            .await?;
+    }
     if options.dry_run {
         return running.dry_run().await;
     }
-    running.prepare().await?;
+    running.prepare(outdated).await?;
     running.write_all().await
 }
 
@@ -168,9 +199,10 @@ fn check_not_complete(writer: &RestoreWriter<'_>) -> Result<()> {
 }
 
 /// Brings the target online if an earlier command has left it offline, although it has nothing more to write. Returns a
-/// report if that command has completed the restore with these options.
+/// report if that command has completed the requested restore, and fails if it has restored another state.
 async fn end_earlier_command(
     writer: &mut RestoreWriter<'_>,
+    location: &BackupLocation,
     options: &RecordedOptions,
 ) -> Result<Option<RestoreReport>> {
     let Some(earlier) = writer.progress()? else {
@@ -178,10 +210,21 @@ async fn end_earlier_command(
     };
     if earlier.is_complete {
         writer.release(&earlier).await?;
-        let is_same =
-            earlier.backup != IMPORT && plan::check_same_options(&earlier, options).is_ok();
-        return Ok(is_same.then(|| RestoreReport {
-            at: earlier.options.at.unwrap_or_default(),
+        if earlier.backup == IMPORT || !plan::has_same_options(&earlier, options) {
+            return Ok(None);
+        }
+        let at = earlier.restored_ts();
+        let entries = catalogue::list(location).await?;
+        if plan::requested_state(&entries, options.at) != Ok((&earlier.cluster_id, at)) {
+            return Err(Error::invalid(format!(
+                "an interrupted command had already restored the state at {at} from backup {}, and this data is now \
+                 online. The location has a newer backup, or other ones. Nothing was written: to restore these, use a \
+                 new cluster or an unused prefix",
+                earlier.backup
+            )));
+        }
+        return Ok(Some(RestoreReport {
+            at,
             backups: vec![earlier.backup],
             was_resumed: true,
             ..RestoreReport::default()
@@ -205,6 +248,8 @@ struct RunningRestore<'a> {
     /// The ranges of the backup's user keys to restore.
     keys: Vec<KeyRange>,
     renaming: Option<Renaming>,
+    /// The earliest expiry in each file that this command has written, by the file's id.
+    first_expiries_unix_ms: BTreeMap<u64, u64>,
     state: RestoreProgress,
     report: RestoreReport,
     allows_missing_leases: bool,
@@ -216,8 +261,9 @@ struct RunningRestore<'a> {
 impl RunningRestore<'_> {
     /// Checks that there is something to restore, and room for it.
     async fn check_online_target(&mut self) -> Result<()> {
+        self.check_complete()?;
         if self.plan.target != TargetContents::Interrupted {
-            self.check_contents().await?;
+            self.check_not_empty().await?;
         }
         if self.plan.target == TargetContents::Occupied {
             return Err(self.refuse_occupied_target().await);
@@ -227,6 +273,7 @@ impl RunningRestore<'_> {
 
     async fn dry_run(mut self) -> Result<RestoreReport> {
         self.rehearse().await?;
+        self.choose_consumers()?;
         self.report.may_lack_keys = self.may_lack_keys();
         let client = self.writer.client;
         if let Some(prefix) = &self.state.options.prefix {
@@ -242,10 +289,18 @@ impl RunningRestore<'_> {
         Ok(self.report)
     }
 
-    /// Takes the target offline, and makes the remaining checks that precede the first row.
-    async fn prepare(&mut self) -> Result<()> {
-        if self.renaming.is_some() && self.plan.target == TargetContents::Empty {
+    /// Takes the target offline, and makes the remaining checks that precede the first row. Deletes the rows of an
+    /// `outdated` restore, but only if the new one passes these checks.
+    async fn prepare(&mut self, outdated: Option<RestoreProgress>) -> Result<()> {
+        if self.plan.target == TargetContents::Interrupted {
+            self.check_files(Verification::LeasesOnly).await?;
+        } else if self.renaming.is_some() || outdated.is_some() {
             self.rehearse().await?;
+        }
+        if let Some(mut outdated) = outdated {
+            // If the deletion is interrupted, a command with the old timestamp must write all files again.
+            outdated.files_done = 0;
+            delete_rows(&mut self.writer, &outdated, self.progress).await?;
         }
 
         // Each write of rows is conditional on the record's value, so the writes of earlier commands fail from now on.
@@ -271,7 +326,7 @@ impl RunningRestore<'_> {
     }
 
     /// Checks the target again, because a client or another restore may have written to it before it went offline. Unless
-    /// it is occupied, also checks the files, and moves the cluster's time.
+    /// it is occupied, also checks the files, moves the cluster's time, and creates the consumers.
     async fn check_offline_target(&mut self) -> Result<TargetContents> {
         if self.state.is_target_untouched
             && plan::check_target(&self.writer, &self.state.options).await?
@@ -279,7 +334,7 @@ impl RunningRestore<'_> {
         {
             return Ok(TargetContents::Occupied);
         }
-        // An interrupted restore and one under another prefix have already checked the files.
+        // In all other cases, `prepare` has already checked the files.
         if self.plan.target == TargetContents::Empty && self.renaming.is_none() {
             self.check_files(Verification::Resumable).await?;
         }
@@ -287,6 +342,7 @@ impl RunningRestore<'_> {
         let connection = self.writer.client.connection();
         connection.advance_time_past(advance.past).await?;
         self.report.advanced_ms = advance.ahead_ms;
+        self.create_consumers().await?;
         Ok(self.plan.target)
     }
 
@@ -303,6 +359,9 @@ impl RunningRestore<'_> {
 
         self.writer.discard_history(&self.state).await?;
         self.write_data(remaining, &mut report_file).await?;
+        if self.report.expired_keys.is_none() {
+            self.report.expired_keys = Some(self.count_expired_keys().await?);
+        }
         self.report.may_lack_keys = self.may_lack_keys();
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
@@ -370,6 +429,7 @@ impl RunningRestore<'_> {
         self.state.files_done += 1;
         if needed.file.section != Section::Sagas {
             self.report.writes += rows.len() as u64;
+            self.note_expiries(needed.file, rows);
         }
     }
 
