@@ -310,7 +310,7 @@ async fn serve_object(
     Ok(response)
 }
 
-/// Lists the objects and the directories in a directory.
+/// Lists the objects and the directories in a directory, or without a delimiter, all objects below it.
 async fn list(State(service): State<Service>, uri: Uri) -> String {
     let url = reqwest::Url::parse(&format!("http://localhost{uri}")).expect("a URL");
     let parameter = |names: &[&str]| {
@@ -318,12 +318,15 @@ async fn list(State(service): State<Service>, uri: Uri) -> String {
         found.unwrap_or_default().1.into_owned()
     };
     let prefix = parameter(&["prefix"]);
-    let after = parameter(&["continuation-token", "marker"]);
+    let offset = parameter(&["start-after", "startFrom"]);
+    let after = parameter(&["continuation-token", "marker"]).max(offset);
+    let has_delimiter = !parameter(&["delimiter"]).is_empty();
 
     let mut state = service.state.lock();
     state.requests.lists += 1;
     let names = BTreeSet::from_iter(state.objects.keys().filter_map(|key| {
-        let child = key.strip_prefix(&prefix)?.split_inclusive('/').next()?;
+        let rest = key.strip_prefix(&prefix)?;
+        let child = rest.split_inclusive(|c| has_delimiter && c == '/').next()?;
         Some(format!("{prefix}{child}")).filter(|name| *name > after)
     }));
 
@@ -334,12 +337,12 @@ async fn list(State(service): State<Service>, uri: Uri) -> String {
             Some(size) if is_azure => {
                 files += &format!(
                     "<Blob><Name>{name}</Name><Properties><Last-Modified>{DATE}</Last-Modified><Content-Length>{size}\
-                 </Content-Length><Content-Type>binary</Content-Type></Properties></Blob>"
+                 </Content-Length><Content-Type>binary</Content-Type><Etag>1</Etag></Properties></Blob>"
                 )
             }
             Some(size) => {
                 files += &format!(
-                    "<Contents><Key>{name}</Key><Size>{size}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+                    "<Contents><Key>{name}</Key><Size>{size}</Size><ETag>\"1\"</ETag><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
                 )
             }
             None if is_azure => {

@@ -5,6 +5,7 @@ mod checks;
 mod mock_bucket;
 mod offline;
 mod providers;
+mod repetitions;
 mod s3;
 mod storage;
 
@@ -318,7 +319,6 @@ async fn a_killed_backup_and_a_killed_restore_continue(backups: Backups) {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     fill(&client).await;
-    let expected = rows(&client, ScanOptions::all()).await;
     drop(stall_backup(&backups, &cluster).await);
     assert_eq!(
         backups.run(kvorum(), "list")["backups"][0]["state"],
@@ -328,6 +328,7 @@ async fn a_killed_backup_and_a_killed_restore_continue(backups: Backups) {
         .delete("159")
         .await
         .expect("deleted after the timestamp of the backup");
+    let expected = rows(&client, ScanOptions::all()).await;
     assert_eq!(
         backups.run(on(&cluster), "create --file-mib 1")["resumed"],
         true

@@ -81,7 +81,7 @@ async fn start_with_value(size_bytes: usize) -> Cluster {
 
 /// The guide has these numbers. Each backup here has one data file.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_command_reads_each_manifest_once() {
+async fn new_backups_read_only_the_newest_manifests_and_other_commands_read_each_once() {
     let cluster = Cluster::start_single().await;
     for provider in PROVIDERS {
         let setup = Setup::new(&cluster, provider).await;
@@ -102,25 +102,25 @@ async fn each_command_reads_each_manifest_once() {
         expect("create", [3, 2, 4, cleanup]);
         for earlier in 1..3 {
             setup.create("create --incremental").await;
-            expect("create --incremental", [3, earlier + 3, 4, cleanup]);
+            expect("create --incremental", [4, earlier + 3, 4, cleanup]);
         }
-        for earlier in 3..5 {
-            setup.create("schedule --once").await;
-            expect("schedule", [6, earlier + 4, 4, cleanup]);
+        for _ in 3..7 {
+            setup.create("schedule --once --keep 1h").await;
+            expect("schedule", [6, 5, 4, cleanup]);
         }
         setup.create("create").await;
-        expect("create", [3, 5 + 2, 4, cleanup]);
+        expect("create", [3, 2 + 2, 4, cleanup]);
         setup.run("list");
-        expect("list", [1, 6, 0, 0]);
+        expect("list", [1, 8, 0, 0]);
         setup.run("verify");
-        expect("verify", [1, 6 + 6, 0, 0]);
+        expect("verify", [1, 8 + 8, 0, 0]);
         setup.assert_restores().await;
         // It searches for the prefix, checks that it has a key, verifies the file, and restores it.
-        expect("restore", [1, 6 + 4, 0, 0]);
+        expect("restore", [1, 8 + 4, 0, 0]);
         setup.run("prune --keep 1h");
-        expect("prune of nothing", [1, 6, 0, 0]);
+        expect("prune of nothing", [1, 8, 0, 0]);
         setup.run("prune --keep 0s");
-        expect("prune", [1 + 5, 6 + 1, 0, 5 * 2]);
+        expect("prune", [1 + 7, 8 + 1, 0, 7 * 2]);
         assert_eq!(setup.bucket.names("").len(), 2);
     }
 }

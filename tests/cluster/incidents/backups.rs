@@ -63,8 +63,9 @@ async fn stalled_backups_never_damage_the_one_that_another_command_has_finished(
         .await
         .expect("discarded");
     assert_eq!(failing.resume().await.0, 0);
-    assert_eq!((backups.files(""), manifests()), finished);
-    assert_eq!(backups.run(kvorum(), "verify")["backups"], 2);
+    // Each of the three commands that have continued the first backup has added an incremental one.
+    assert!(backups.files("").starts_with(&finished.0) && manifests().starts_with(&finished.1));
+    assert_eq!(backups.run(kvorum(), "verify")["backups"], 2 + 3);
 }
 
 async fn a_stalled_backup_is_not_completed_after_its_files_were_deleted(backups: Backups) {

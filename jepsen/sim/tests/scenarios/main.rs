@@ -1,5 +1,6 @@
 //! Scenarios with real nodes and clients on simulated machines. Their times are simulated, and therefore repeat exactly.
 
+mod backup_model;
 mod backups;
 mod cancellation;
 mod commit_costs;

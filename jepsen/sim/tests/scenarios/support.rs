@@ -1,6 +1,8 @@
 //! A simulated cluster whose nodes can be inspected from inside.
 
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
+use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,6 +24,8 @@ pub const SECOND: Duration = Duration::from_secs(1);
 pub const ETCD_PORT: u16 = 2379;
 /// The limit for the concurrent writes of a node.
 pub const MAX_REQUESTS: u32 = 32;
+/// The variable that is set in the process that simulates.
+const IS_ALONE: &str = "KVORUM_TEST_SCENARIO";
 
 /// Runs the calling test in a process of its own, because a process can have only one simulation. `SEED` changes its seed.
 pub fn run<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
@@ -30,20 +34,9 @@ pub fn run<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
 
 /// Like [`run`]. A message takes one tick.
 pub fn run_with_tick<F: Future<Output = ()> + 'static>(tick: Duration, scenario: fn() -> F) {
-    const IS_ALONE: &str = "KVORUM_TEST_SCENARIO";
     if std::env::var_os(IS_ALONE).is_none() {
-        let mut test = std::process::Command::new(std::env::current_exe().expect("a path"));
-        test.args([
-            "--exact",
-            "--nocapture",
-            // With more threads, the test runner waits with a timeout. With the replaced clock, that is a busy loop.
-            "--test-threads=1",
-            "--include-ignored",
-            std::thread::current().name().expect("the name of the test"),
-        ]);
-        let output = test
-            .env(IS_ALONE, "1")
-            .stderr(std::process::Stdio::inherit())
+        let output = own_process()
+            .stderr(Stdio::inherit())
             .output()
             .expect("it starts");
         let text = String::from_utf8_lossy(&output.stdout);
@@ -64,6 +57,55 @@ pub fn run_with_tick<F: Future<Output = ()> + 'static>(tick: Duration, scenario:
         scenario,
     );
     assert_eq!((report.output, report.panics), (Some(()), Vec::new()));
+}
+
+/// Runs the calling test with each of `seeds`, or only with `SEED`, on all cores. Yields the output of each seed that
+/// fails, and starts further seeds only on demand. Returns `None` in the process of a single seed.
+pub fn failures<F: Future<Output = ()> + 'static>(
+    seeds: RangeInclusive<u64>,
+    scenario: fn() -> F,
+) -> Option<impl Iterator<Item = String>> {
+    if std::env::var_os(IS_ALONE).is_some() {
+        run(scenario);
+        return None;
+    }
+    let mut seeds = std::env::var("SEED").map_or(seeds, |seed| {
+        let seed = seed.parse().expect("a number");
+        seed..=seed
+    });
+    let start = |seed: u64| {
+        let mut test = own_process();
+        test.env("SEED", seed.to_string());
+        let child = test.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        (seed, child.expect("it starts"))
+    };
+    let failure = |(seed, child): (u64, std::process::Child)| {
+        let output = child.wait_with_output().expect("it ends");
+        let text = [output.stdout, output.stderr].concat();
+        let text = String::from_utf8_lossy(&text);
+        let has_passed = output.status.success() && text.contains(" 1 passed");
+        (!has_passed).then(|| format!("SEED={seed} has failed:\n{text}"))
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let batches = std::iter::from_fn(move || {
+        let running = Vec::from_iter(seeds.by_ref().take(cores).map(start));
+        (!running.is_empty()).then(|| Vec::from_iter(running.into_iter().filter_map(failure)))
+    });
+    Some(batches.flatten())
+}
+
+/// Returns the command that runs only the calling test, and lets it simulate.
+fn own_process() -> Command {
+    let mut test = Command::new(std::env::current_exe().expect("a path"));
+    test.env(IS_ALONE, "1").args([
+        "--exact",
+        "--nocapture",
+        // With more threads, the test runner waits with a timeout. With the replaced clock, that is a busy loop.
+        "--test-threads=1",
+        "--include-ignored",
+        std::thread::current().name().expect("the name of the test"),
+    ]);
+    test
 }
 
 /// What a node has last reported about itself.

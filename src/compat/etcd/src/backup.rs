@@ -129,6 +129,7 @@ async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
         mark: None,
         series: 0,
         lacks_keys: false,
+        fingerprint: None,
     })
 }
 

@@ -105,6 +105,11 @@ impl DataFile {
         format!("{:016x}.data", self.id)
     }
 
+    /// Whether a file with this name is a data file.
+    pub fn is_name(name: &str) -> bool {
+        name.ends_with(".data")
+    }
+
     /// Checks that `content` is this file, and is intact.
     pub fn check(&self, content: &[u8]) -> Result<()> {
         self.check_identity(content)?;
@@ -240,6 +245,18 @@ pub struct Manifest {
     pub series: u64,
     /// Whether an import, or the restore of a prefix, was unfinished at `ts`.
     pub lacks_keys: bool,
+    /// `None` if the backup is incomplete or from an earlier release, or if its storage reports no versions of files.
+    #[serde(default)]
+    pub fingerprint: Option<ChainFingerprint>,
+}
+
+/// Identifies the state in which the storage held the files of a backup, and of those that it needs, when all were intact.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChainFingerprint {
+    /// The timestamp of the full backup among them.
+    pub full_ts: Timestamp,
+    /// A hash of the names and versions of the files, in hexadecimal.
+    pub digest: String,
 }
 
 /// The part of a manifest that all releases can read.

@@ -180,6 +180,7 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
         mark: None,
         series: 0,
         lacks_keys: false,
+        fingerprint: None,
     };
     let intact = [
         archive::header(ts),

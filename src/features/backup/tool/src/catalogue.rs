@@ -61,15 +61,46 @@ impl BackupEntry {
 ///
 /// `Denied` or `Invalid` if the credentials or the settings of the storage are wrong. `Unavailable` if it fails.
 pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
-    list_again(location, &[]).await
+    Ok(read_catalogue(location).await?.entries)
 }
 
-/// Like [`list`], but doesn't read the manifests again that were complete or archived in `earlier`, a recent result.
-pub(crate) async fn list_again(
+/// Like [`list`], but only for the backups that matter to the next one, so that older ones cost no requests:
+///
+/// - the newest complete backup at or before `through`, and all that are not older;
+/// - the newest full backup, in any state.
+///
+/// Doesn't read the manifests again that were complete or archived in `earlier`, a result for the same command.
+pub(crate) async fn list_recent(
     location: &BackupLocation,
+    through: Timestamp,
     earlier: &[BackupEntry],
 ) -> Result<Vec<BackupEntry>> {
-    Ok(read_catalogue(location, earlier).await?.entries)
+    let earlier = BTreeMap::from_iter(earlier.iter().map(|entry| (&entry.id, &entry.state)));
+    let mut recent = Vec::new();
+    let (mut oldest_ts, mut has_full) = (None, false);
+    for backup in unread_backups(location).await?.into_iter().rev() {
+        let is_full = backup.kind == BackupKind::Full;
+        let is_wanted =
+            oldest_ts.is_none_or(|oldest| backup.ts >= oldest) || (is_full && !has_full);
+        if !is_wanted {
+            continue;
+        }
+        let content = match earlier.get(&backup.id).copied() {
+            Some(state @ (BackupState::Complete(_) | BackupState::Archived(_))) => {
+                DirectoryContent::Backup(state.clone())
+            }
+            _ => read_directory(location, &backup.id).await?,
+        };
+        if let DirectoryContent::Backup(state) = content {
+            if backup.ts <= through && matches!(state, BackupState::Complete(_)) {
+                oldest_ts.get_or_insert(backup.ts);
+            }
+            has_full |= is_full;
+            recent.push(BackupEntry { state, ..backup });
+        }
+    }
+    recent.reverse();
+    Ok(recent)
 }
 
 /// A backup whose manifest file only says "discarded". This marker keeps stalled commands from finishing the backup.
@@ -85,10 +116,12 @@ pub(crate) struct Catalogue {
     pub discarded: Vec<DiscardedBackup>,
 }
 
-pub(crate) async fn read_catalogue(
-    location: &BackupLocation,
-    earlier: &[BackupEntry],
-) -> Result<Catalogue> {
+pub(crate) async fn read_catalogue(location: &BackupLocation) -> Result<Catalogue> {
+    read_backups(location, unread_backups(location).await?).await
+}
+
+/// Returns an entry for each directory, oldest first. Their states are not read yet.
+pub(crate) async fn unread_backups(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
     let mut backups = Vec::new();
     for id in location.directories().await? {
         if let Some((ts, kind)) = parse_id(&id) {
@@ -101,11 +134,17 @@ pub(crate) async fn read_catalogue(
         }
     }
     backups.sort_by_key(|backup| (backup.ts, backup.kind));
+    Ok(backups)
+}
 
-    let earlier = BTreeMap::from_iter(earlier.iter().map(|entry| (&entry.id, &entry.state)));
+/// Reads the states of entries from [`unread_backups`].
+pub(crate) async fn read_backups(
+    location: &BackupLocation,
+    backups: Vec<BackupEntry>,
+) -> Result<Catalogue> {
     let reads = backups
         .iter()
-        .map(|backup| read_directory(location, &backup.id, earlier.get(&backup.id).copied()));
+        .map(|backup| read_directory(location, &backup.id));
     let contents: Vec<DirectoryContent> = futures::stream::iter(Vec::from_iter(reads))
         .buffered(MANIFESTS_AT_A_TIME)
         .try_collect()
@@ -134,14 +173,7 @@ enum DirectoryContent {
     Empty,
 }
 
-async fn read_directory(
-    location: &BackupLocation,
-    id: &str,
-    earlier: Option<&BackupState>,
-) -> Result<DirectoryContent> {
-    if let Some(state @ (BackupState::Complete(_) | BackupState::Archived(_))) = earlier {
-        return Ok(DirectoryContent::Backup(state.clone()));
-    }
+async fn read_directory(location: &BackupLocation, id: &str) -> Result<DirectoryContent> {
     let state = match location.read_manifest(id).await? {
         Ok(ManifestFile::Present(manifest)) => BackupState::Complete(manifest),
         Ok(ManifestFile::Discarded) => return Ok(DirectoryContent::Discarded),
@@ -206,6 +238,12 @@ pub struct RestoreGap {
 
 /// Returns the gaps between the backups from [`list`], oldest first. Only the manifests count.
 pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
+    gaps_after(entries, Timestamp::ZERO)
+}
+
+/// Returns the gaps that end after `ts`, assuming that the backups before `ts` can be restored. So it needs only the
+/// entries that [`list_recent`] returns for `ts`.
+pub(crate) fn gaps_after(entries: &[BackupEntry], ts: Timestamp) -> Vec<RestoreGap> {
     // Collect the period of each backup whose chain back to a full backup is complete.
     let mut restorable = BTreeSet::new();
     let mut covered = Vec::new();
@@ -214,7 +252,7 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
             && manifest
                 .previous
                 .as_ref()
-                .is_none_or(|previous| restorable.contains(previous))
+                .is_none_or(|previous| restorable.contains(previous) || manifest.first_ts() < ts)
         {
             restorable.insert(&entry.id);
             covered.push(manifest.first_ts()..=entry.ts);
@@ -227,6 +265,7 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
     for period in covered {
         if let Some(after) = covered_through
             && after < period.start().prev()
+            && ts < *period.start()
         {
             gaps.push(RestoreGap {
                 after,
@@ -244,12 +283,18 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
         .last()
         .ok_or_else(|| Error::invalid("the location contains no backups"))?;
     let at = at.unwrap_or(newest.ts);
-    let mut covering = entries
+    let covering = entries
         .iter()
         .rev()
         .filter(|entry| entry.manifest().is_ok_and(|manifest| manifest.covers(at)));
-    if let Some(entry) = covering.next() {
-        return chain(entries, entry);
+    // Chains can overlap. A backup at exactly `at` has the sagas of that moment, and doesn't depend on the other chains.
+    let (exact, later): (Vec<_>, Vec<_>) = covering.partition(|entry| entry.ts == at);
+    let mut chains = exact
+        .into_iter()
+        .chain(later)
+        .map(|entry| chain(entries, entry));
+    if let Some(first) = chains.next() {
+        return first.or_else(|error| chains.find_map(Result::ok).ok_or(error));
     }
     // No complete backup covers `at`. Never fall back to an older backup silently, but name it in the error. If the
     // first backup at or after `at` is incomplete or unreadable, report that as the cause.
@@ -300,6 +345,7 @@ pub(crate) mod tests {
                 mark: None,
                 series: 0,
                 lacks_keys: false,
+                fingerprint: None,
             };
             let id = manifest.id();
             let ts = manifest.ts;
@@ -384,6 +430,15 @@ pub(crate) mod tests {
                 .message
                 .contains("20-incremental is missing")
         );
+    }
+
+    #[test]
+    fn of_overlapping_chains_a_restore_prefers_an_exact_and_complete_one() {
+        let mut all = entries(&[(10, None), (20, None), (30, Some(0)), (40, Some(1))]);
+        assert_eq!(restored(&all, Some(20)), Ok(vec![20]));
+        assert_eq!(restored(&all, Some(30)), Ok(vec![10, 30]));
+        all.remove(0);
+        assert_eq!(restored(&all, Some(30)), Ok(vec![20, 40]));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::DEFAULT_PARALLELISM;
-use crate::location::BackupLocation;
+use crate::location::{BackupLocation, FileVersions};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use crate::tuning;
@@ -45,6 +45,8 @@ pub(crate) struct RowCopier<'a> {
     pub max_file_bytes: usize,
     pub parallelism: usize,
     pub progress: ReportProgress<'a>,
+    /// Receives the version of each data file that is written.
+    pub versions: &'a Mutex<FileVersions>,
 }
 
 /// The state that the workers share.
@@ -204,7 +206,7 @@ impl RowCopier<'_> {
             shared.lock().await.parts()[position] = part;
             return Ok(CopyStep::LeavePart);
         }
-        let (file, unused) = self.location.write_rows(&id, part.section, rows).await?;
+        let (file, unused) = self.write_rows(&id, part.section, rows).await?;
         *buffer = unused;
         part.rest_bytes = part.rest_bytes.saturating_sub(file.size_bytes);
 
@@ -281,10 +283,7 @@ impl RowCopier<'_> {
                 }
                 rows = DataFileBuilder::new(self.write_changes(state, rows, commit_ts).await?);
             } else if rows.size_bytes() >= self.file_bytes(state) {
-                let (file, buffer) = self
-                    .location
-                    .write_rows(&id, Section::Changes, rows)
-                    .await?;
+                let (file, buffer) = self.write_rows(&id, Section::Changes, rows).await?;
                 files.push(file);
                 rows = DataFileBuilder::new(buffer);
                 state.renew_protection().await?;
@@ -340,10 +339,7 @@ impl RowCopier<'_> {
             let is_last = unread.is_empty() && !rows.is_empty();
             if is_last || rows.size_bytes() >= self.max_file_bytes {
                 let id = state.manifest.id();
-                let (file, buffer) = self
-                    .location
-                    .write_rows(&id, Section::SystemChanges, rows)
-                    .await?;
+                let (file, buffer) = self.write_rows(&id, Section::SystemChanges, rows).await?;
                 state.manifest.files.push(file);
                 state.renew_protection().await?;
                 rows = DataFileBuilder::new(buffer);
@@ -360,12 +356,24 @@ impl RowCopier<'_> {
         through: Timestamp,
     ) -> Result<BytesMut> {
         let (file, buffer) = self
-            .location
             .write_rows(&state.manifest.id(), Section::Changes, rows)
             .await?;
         state.manifest.resume = Some(ResumePoint::ChangesAfter(through));
         self.add_file(state, file).await?;
         Ok(buffer)
+    }
+
+    /// Writes a data file. Also returns its buffer for reuse.
+    async fn write_rows(
+        &self,
+        id: &str,
+        section: Section,
+        rows: DataFileBuilder,
+    ) -> Result<(DataFile, BytesMut)> {
+        let written = self.location.write_rows(id, section, rows).await?;
+        let mut versions = self.versions.lock().await;
+        versions.insert(written.file.name(), written.version);
+        Ok((written.file, written.buffer))
     }
 
     /// Returns the size at which the next file ends. A small backup gets small files, so that an interruption loses

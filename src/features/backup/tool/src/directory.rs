@@ -1,7 +1,9 @@
 //! The directories of a location in the file system. Only their owner can read the backups.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Once;
 
@@ -30,12 +32,41 @@ impl BackupDirectory {
             .call_once(|| private::tighten(&self.path, |name| parse_id(name).is_some()));
         let created = private::create_dir_for_library(&self.path.join(id))
             .and_then(|()| File::open(&self.path)?.sync_all());
-        created.map_err(|error| {
-            storage_error(&format!("create {id}"))(object_store::Error::Generic {
-                store: "LocalFileSystem",
-                source: Box::new(error),
-            })
-        })
+        created.map_err(|error| io_error(&format!("create {id}"), error))
+    }
+
+    /// Returns a text that changes whenever a file is written or replaced, or `None` if the file is missing. It includes
+    /// the time of the last status change, which programs can't set back.
+    pub fn version(&self, id: &str, name: &str) -> Result<Option<String>> {
+        match fs::metadata(self.path.join(id).join(name)) {
+            Ok(file) => Ok(Some(format!(
+                "{}-{}.{}-{}.{}",
+                file.size(),
+                file.mtime(),
+                file.mtime_nsec(),
+                file.ctime(),
+                file.ctime_nsec()
+            ))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io_error(&format!("inspect {id}/{name}"), error)),
+        }
+    }
+
+    /// Returns the [`version`](Self::version) of each file of a backup, by name.
+    pub fn versions(&self, id: &str) -> Result<BTreeMap<String, Option<String>>> {
+        let failed = |error| io_error(&format!("list the files of {id}"), error);
+        let mut versions = BTreeMap::new();
+        let files = match fs::read_dir(self.path.join(id)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(versions),
+            files => files.map_err(failed)?,
+        };
+        for file in files {
+            if let Ok(name) = file.map_err(failed)?.file_name().into_string() {
+                let version = self.version(id, &name)?;
+                versions.insert(name, version);
+            }
+        }
+        Ok(versions)
     }
 
     /// Deletes the directory of a backup, if it exists.
@@ -47,4 +78,11 @@ impl BackupDirectory {
             _ => Ok(()),
         }
     }
+}
+
+fn io_error(action: &str, error: io::Error) -> Error {
+    storage_error(action)(object_store::Error::Generic {
+        store: "LocalFileSystem",
+        source: Box::new(error),
+    })
 }

@@ -16,6 +16,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // This crate doesn't run in a node.
 
+pub mod injected_bugs;
 mod progress;
 mod source;
 mod storage_error;
@@ -26,6 +27,7 @@ mod location;
 mod object_storage;
 
 mod catalogue;
+mod integrity;
 
 mod copy;
 mod create;
@@ -48,7 +50,7 @@ pub use kvorum_backup_format::envelope::{EncryptionKey, file_checksum, seal, uns
 pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
 pub use location::BackupLocation;
 pub use progress::ReportProgress;
-pub use prune::{PruneReport, prune};
+pub use prune::{PruneReport, may_prune, prune};
 pub use restore::{RestoreOptions, RestoreReport, RestoredSize, restore};
 pub use schedule::{ScheduleOptions, create_scheduled};
 pub use source::BackupSource;

@@ -7,6 +7,10 @@
 //! No file is ever replaced, and only pruning depends on deletions. Immutable buckets refuse both, credentials often lack
 //! the permission to delete, and Google allows only one write per second to the same name.
 
+mod versions;
+
+pub(crate) use versions::{FileListing, FileVersions};
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -46,6 +50,15 @@ pub(crate) enum ManifestFile {
     Missing,
     Discarded,
     Present(Manifest),
+}
+
+/// A data file that has been written.
+pub(crate) struct WrittenFile {
+    pub file: DataFile,
+    /// As in [`FileVersions`].
+    pub version: Option<String>,
+    /// The buffer of its rows, because new memory would cost more CPU time than the rows in it.
+    pub buffer: BytesMut,
 }
 
 enum BackupMedium {
@@ -112,10 +125,12 @@ impl BackupLocation {
 
     /// Returns an empty location in memory, for tests.
     pub fn in_memory() -> Self {
-        Self::new(
-            BackupMedium::Store(Arc::new(object_store::memory::InMemory::new())),
-            None,
-        )
+        Self::in_store(Arc::new(object_store::memory::InMemory::new()))
+    }
+
+    /// Returns an unencrypted location at the root of `store`, for tests.
+    pub fn in_store(store: Arc<dyn ObjectStore>) -> Self {
+        Self::new(BackupMedium::Store(store), None)
     }
 
     fn new(medium: BackupMedium, key: Option<EncryptionKey>) -> Self {
@@ -184,18 +199,19 @@ impl BackupLocation {
         run_blocking("creating a directory", move || directory.prepare(&id)).await
     }
 
-    /// Writes a file whose name is random.
-    async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<()> {
+    /// Writes a file whose name is random. Returns its ETag, if the storage reports one.
+    async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<Option<String>> {
         self.prepare_write(id).await?;
         let (store, path) = (self.store()?, self.path(id, name));
-        let Err(error) = store.put(&path, file.into()).await else {
-            return Ok(());
+        let error = match store.put(&path, file.into()).await {
+            Ok(written) => return Ok(written.e_tag),
+            Err(error) => error,
         };
 
         // If a response is lost, the library sends the file again, and the storage may refuse to replace it.
         let error = storage_error(&format!("write {id}/{name}"))(error);
         if error.kind == ErrorKind::Denied && store.head(&path).await.is_ok() {
-            return Ok(());
+            return Ok(None);
         }
         Err(error)
     }
@@ -279,6 +295,7 @@ impl BackupLocation {
         let name = format!("{PROGRESS}-{files:010}-{:016x}", rand::random::<u64>());
         self.put(&id, &name, self.seal_manifest(&id, &name, manifest)?)
             .await
+            .map(drop)
     }
 
     /// Decides the fate of a backup, unless another command already has. `Some` proposes to complete the backup with this
@@ -356,21 +373,28 @@ impl BackupLocation {
             .await
     }
 
-    /// Writes a data file. Also returns its buffer, because new memory would cost more CPU time than the rows in it.
+    /// Writes a data file.
     pub(crate) async fn write_rows(
         &self,
         id: &str,
         section: Section,
         rows: DataFileBuilder,
-    ) -> Result<(DataFile, BytesMut)> {
+    ) -> Result<WrittenFile> {
         let label = id.to_owned();
         let key = self.key.clone();
         let (file, content) = run_blocking("sealing a file", move || {
             rows.seal(&label, section, key.as_ref())
         })
         .await?;
-        self.put(id, &file.name(), content.clone()).await?;
-        Ok((file, content.try_into_mut().unwrap_or_default()))
+        let e_tag = self.put(id, &file.name(), content.clone()).await?;
+        let version = self
+            .written_version(id, file.name(), file.size_bytes, e_tag.as_deref())
+            .await?;
+        Ok(WrittenFile {
+            file,
+            version,
+            buffer: content.try_into_mut().unwrap_or_default(),
+        })
     }
 
     /// Reads a data file, and checks it against its description.
@@ -503,8 +527,8 @@ mod tests {
 
         for _ in 0..11 {
             let rows = DataFileBuilder::new(BytesMut::new());
-            let (file, _) = location.write_rows(&id, Section::Keys, rows).await.unwrap();
-            manifest.files.push(file);
+            let written = location.write_rows(&id, Section::Keys, rows).await.unwrap();
+            manifest.files.push(written.file);
             location.write_progress(&manifest).await.unwrap();
             // A stalled command is further behind.
             location.write_progress(&first).await.unwrap();
@@ -530,6 +554,7 @@ mod tests {
                 mark: None,
                 series: 0,
                 lacks_keys: false,
+                fingerprint: None,
             };
             let id = manifest.id();
             let rows = DataFileBuilder::new(BytesMut::new());
@@ -538,7 +563,7 @@ mod tests {
                     .write_rows(&id, Section::Keys, rows)
                     .await
                     .unwrap()
-                    .0,
+                    .file,
             );
             let (completed, discarded) = tokio::try_join!(
                 location.conclude(&id, Some(&manifest)),

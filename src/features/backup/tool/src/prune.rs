@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::catalogue::{BackupEntry, BackupState, Catalogue, read_catalogue};
+use crate::catalogue::{
+    BackupEntry, BackupState, Catalogue, read_backups, read_catalogue, unread_backups,
+};
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
 use crate::verify::{BackupProblem, verify};
@@ -38,7 +40,7 @@ pub async fn prune(
     dry_run: bool,
     progress: ReportProgress<'_>,
 ) -> Result<PruneReport> {
-    let Catalogue { entries, discarded } = read_catalogue(location, &[]).await?;
+    let Catalogue { entries, discarded } = read_catalogue(location).await?;
     let mut report = PruneReport::default();
     for entry in &entries {
         match &entry.state {
@@ -84,6 +86,20 @@ pub async fn prune(
         }
     }
     Ok(report)
+}
+
+/// Returns `false` only if [`prune`] would delete nothing. Reads only the backups before the last possible base, of which
+/// there are normally none.
+///
+/// # Errors
+///
+/// As for [`list`](crate::list).
+pub async fn may_prune(location: &BackupLocation, oldest: Timestamp) -> Result<bool> {
+    let mut backups = unread_backups(location).await?;
+    let may_be_base = |backup: &BackupEntry| backup.kind == BackupKind::Full && backup.ts <= oldest;
+    backups.truncate(backups.iter().rposition(may_be_base).unwrap_or(0));
+    let older = read_backups(location, backups).await?;
+    Ok(older.entries.iter().any(is_readable) || !older.discarded.is_empty())
 }
 
 impl PruneReport {
@@ -174,18 +190,19 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
             needed.extend(&manifest.previous);
         }
     }
-    // Keep unreadable and archived backups: they may be encrypted with a different key.
-    let is_readable = |entry: &BackupEntry| {
-        !matches!(
-            entry.state,
-            BackupState::Unreadable(_) | BackupState::Archived(_)
-        )
-    };
     older
         .iter()
         .rev()
         .filter(|entry| is_readable(entry) && !needed.contains(&entry.id))
         .collect()
+}
+
+/// Unreadable and archived backups are never deleted: they may be encrypted with a different key.
+fn is_readable(entry: &BackupEntry) -> bool {
+    !matches!(
+        entry.state,
+        BackupState::Unreadable(_) | BackupState::Archived(_)
+    )
 }
 
 #[cfg(test)]

@@ -11,13 +11,16 @@
 //! protection only after the schedule's has been renewed.
 //!
 //! A *chain* is a full backup with the incremental ones that depend on it. A *gap* is a time between two backups that
-//! can't be restored.
+//! can't be restored. If the current chain has lost a file, the round reports a gap, and begins a new chain.
+//!
+//! A round reads only the backups since its protection, and the newest full one.
 
 use std::time::Duration;
 
 use crate::catalogue::{self, BackupEntry, BackupState, RestoreGap};
-use crate::create::{BackupOptions, CreatedBackup, check_location, create_protected};
-use crate::location::BackupLocation;
+use crate::create::{BackupOptions, CreatedBackup, Creation, check_location, has_lost_data};
+use crate::integrity::{BrokenChain, ChainResult};
+use crate::location::{BackupLocation, is_archived};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use kvorum_backup_format::manifest::{BackupKind, Manifest};
@@ -40,7 +43,8 @@ pub struct ScheduleOptions {
 }
 
 /// Creates the backups that are due, and returns them: an incremental one, and a full one if the last one is too old.
-/// If the cluster has lost changes, creates only a full one, and tells the cluster about the gap.
+/// If the cluster has lost changes, or the location a file of the current chain, creates only a full one, and tells the
+/// cluster about the gap.
 ///
 /// # Errors
 ///
@@ -51,18 +55,17 @@ pub async fn create_scheduled(
     options: ScheduleOptions,
     progress: ReportProgress<'_>,
 ) -> Result<Vec<CreatedBackup>> {
-    let entries = catalogue::list(location).await?;
-    check_location(&entries, &client.connection().cluster_id())?;
     let mut round = ScheduleRound {
         client,
         location,
         options,
         progress,
-        initial_gaps: catalogue::gaps(&entries),
-        listed: entries.clone(),
+        initial_gaps: Vec::new(),
+        listed: Vec::new(),
+        damaged_after: None,
         created: Vec::new(),
     };
-    round.run(&entries).await?;
+    round.run().await?;
     Ok(round.created)
 }
 
@@ -71,52 +74,76 @@ struct ScheduleRound<'a> {
     location: &'a BackupLocation,
     options: ScheduleOptions,
     progress: ReportProgress<'a>,
-    /// The gaps that existed when the round began.
+    /// The gaps after the protection that existed when the round began.
     initial_gaps: Vec<RestoreGap>,
-    /// The result of the last listing. With it, a round reads each manifest only once.
+    /// The result of the last listing, oldest first. The next listing takes its complete manifests from here.
     listed: Vec<BackupEntry>,
+    /// The [`BrokenChain::after`] of a damaged chain, until the protection has moved past its gap.
+    damaged_after: Option<Timestamp>,
     created: Vec<CreatedBackup>,
 }
 
 impl ScheduleRound<'_> {
     /// Completes what earlier rounds and other commands have left undone, and then creates the backups that are due.
-    /// `entries` are the backups that existed when the round began, oldest first.
-    async fn run(&mut self, entries: &[BackupEntry]) -> Result<()> {
-        let complete = || {
-            entries
-                .iter()
-                .rev()
-                .filter_map(|entry| entry.manifest().ok())
-        };
-        // The first round has no full backup to build on. Neither has a round after the last one was archived.
-        let Some(last_full) = complete().find(|manifest| manifest.kind() == BackupKind::Full)
-        else {
+    async fn run(&mut self) -> Result<()> {
+        self.list_again(Timestamp::MAX).await?;
+        check_location(&self.listed, &self.client.connection().cluster_id())?;
+        self.warn_about_lost_manifests();
+
+        // The first round has no backup to build on. Neither has a round after the last full one was archived.
+        let newest_first = || self.listed.iter().rev();
+        let last = newest_first().find_map(|entry| entry.manifest().ok());
+        let last_full = newest_first().find(|entry| entry.kind == BackupKind::Full);
+        let is_archived =
+            last_full.is_some_and(|full| matches!(full.state, BackupState::Archived(_)));
+        let Some(last) = last.filter(|_| !is_archived).cloned() else {
             return self.create_full(None).await;
         };
-        let last = complete().next().unwrap_or(last_full);
 
-        let protected = self.renew(last).await?;
+        let protected = self.renew(&last).await?;
         // An earlier round may have been interrupted after it completed the full backup, but before it released that
         // backup's own protection.
-        BackupSource::Cluster(self.client)
-            .release(last_full)
-            .await?;
+        if let Some(Ok(full)) = last_full.map(BackupEntry::manifest) {
+            BackupSource::Cluster(self.client).release(full).await?;
+        }
 
-        self.close_gaps(protected).await?;
-        self.finish_interrupted_full(entries, last.ts).await?;
-        self.create_due().await
+        if protected < last.ts {
+            self.list_again(protected).await?;
+        }
+        self.initial_gaps = catalogue::gaps_after(&self.listed, protected);
+        self.close_gaps(&last, protected).await?;
+        self.finish_interrupted_full(last.ts).await?;
+        self.create_due(&last).await
+    }
+
+    /// Names the backups after the last complete one that are not just interrupted. The next backup replaces them.
+    fn warn_about_lost_manifests(&self) {
+        for entry in self.listed.iter().rev() {
+            match (&entry.state, entry.manifest()) {
+                (_, Ok(_)) => break,
+                (BackupState::Unreadable(_) | BackupState::Incomplete(None), Err(error)) => {
+                    tracing::warn!(%error, "a backup can't be restored, so the next one doesn't build on it");
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Closes the gaps whose changes still exist, because they follow the timestamp `protected`.
     ///
     /// A full backup that another command has created covers only its own timestamp, so there is a gap before it. An
     /// incremental backup up to the full one closes this gap.
-    async fn close_gaps(&mut self, protected: Timestamp) -> Result<()> {
+    async fn close_gaps(&mut self, last: &Manifest, protected: Timestamp) -> Result<()> {
         for gap in self.initial_gaps.clone() {
             if gap.after >= protected {
                 let allow_unfinished = true;
-                let closed = self.create_incremental(gap.before, allow_unfinished).await;
-                tolerate_lost_history(closed, "the time before a full backup is not covered")?;
+                match self.create_incremental(gap.before, allow_unfinished).await {
+                    Ok(Err(broken)) => self.report(last, broken, gap.before).await?,
+                    closed => tolerate_lost_history(
+                        closed.map(drop),
+                        "the time before a full backup is not covered",
+                    )?,
+                }
             }
         }
         Ok(())
@@ -127,12 +154,8 @@ impl ScheduleRound<'_> {
     /// A round creates its full backup at the timestamp of its incremental one. An incremental backup can only build on a
     /// complete one. So if the next incremental backup came first, it would extend the old chain, and no backup would ever
     /// depend on the full one.
-    async fn finish_interrupted_full(
-        &mut self,
-        entries: &[BackupEntry],
-        last_ts: Timestamp,
-    ) -> Result<()> {
-        let has_interrupted_full = entries.iter().any(|entry| {
+    async fn finish_interrupted_full(&mut self, last_ts: Timestamp) -> Result<()> {
+        let has_interrupted_full = self.listed.iter().any(|entry| {
             let is_incomplete = matches!(entry.state, BackupState::Incomplete(Some(_)));
             entry.kind == BackupKind::Full && entry.ts == last_ts && is_incomplete
         });
@@ -143,98 +166,140 @@ impl ScheduleRound<'_> {
         Ok(())
     }
 
-    /// Creates an incremental backup up to now, and also a full one if the chain has become too old.
-    async fn create_due(&mut self) -> Result<()> {
+    /// Creates an incremental backup up to now, and also a full one if the chain has become too old. `last` is an earlier
+    /// backup of the location.
+    async fn create_due(&mut self, last: &Manifest) -> Result<()> {
         // Backups have the cluster's time, which may differ from this machine's.
         let now = self.client.timestamp().await?;
-        match self
+        let incremental = match self
             .create_incremental(now, self.options.allow_unfinished)
             .await
         {
+            Ok(Ok(incremental)) => incremental,
+            Ok(Err(broken)) => {
+                self.report(last, broken, now).await?;
+                return self.create_full(None).await;
+            }
             Err(error) if error.kind == ErrorKind::TooOld => {
                 tracing::warn!(%error, "creating a full backup instead; the time since the last backup is not covered");
                 return self.create_full(None).await;
             }
-            created => created?,
-        }
+            Err(error) => return Err(error),
+        };
 
         // Measure the age of the current chain, and not that of the newest full backup. The two differ if a full backup
         // was completed only after a later incremental one, which then still depends on the previous full backup.
-        let chain_age_ms = now
-            .ms()
-            .saturating_sub(self.start_of_chain(now).await?.ms());
+        let start = self.start_of_chain(&incremental).await?;
+        let chain_age_ms = now.ms().saturating_sub(start.ms());
         if Duration::from_millis(chain_age_ms) >= self.options.full_every {
             self.create_full(Some(now)).await?;
         }
         Ok(())
     }
 
-    /// Returns the timestamp of the full backup on which a restore to `at` depends.
-    async fn start_of_chain(&mut self, at: Timestamp) -> Result<Timestamp> {
-        self.list_again().await?;
-        let chain = catalogue::chain_for(&self.listed, Some(at))?;
+    /// Returns the timestamp of the full backup on which `last` depends.
+    async fn start_of_chain(&self, last: &Manifest) -> Result<Timestamp> {
+        if let Some(fingerprint) = &last.fingerprint {
+            return Ok(fingerprint.full_ts);
+        }
+        let entries = catalogue::list(self.location).await?;
+        let chain = catalogue::chain_for(&entries, Some(last.ts))?;
         Ok(chain.first().map_or(Timestamp::ZERO, |full| full.ts))
     }
 
-    async fn list_again(&mut self) -> Result<()> {
-        self.listed = catalogue::list_again(self.location, &self.listed).await?;
+    /// Logs that a chain can't be continued. Tells the cluster at once that the time up to `before` can't be restored,
+    /// because the full backup that replaces the chain may fail.
+    async fn report(
+        &mut self,
+        last: &Manifest,
+        broken: BrokenChain,
+        before: Timestamp,
+    ) -> Result<()> {
+        let BrokenChain { problem, after } = broken;
+        if is_archived(&problem) {
+            tracing::warn!(error = %problem, "the last backup needs archived files, so a full backup begins a new chain");
+            return Ok(());
+        }
+        tracing::error!(error = %problem, "the last backup can't be restored, so a full backup begins a new chain");
+        self.damaged_after = Some(after);
+        let gap = v1::BackupGap {
+            after_ts: after.0,
+            before_ts: before.0,
+        };
+        let mut protection = self.protection(last);
+        protection.advance(Timestamp::ZERO, Some(gap)).await?;
+        Ok(())
+    }
+
+    async fn list_again(&mut self, through: Timestamp) -> Result<()> {
+        self.listed = catalogue::list_recent(self.location, through, &self.listed).await?;
         Ok(())
     }
 
     /// Creates a full backup at `at`, or at a new timestamp if `at` is `None`.
     async fn create_full(&mut self, at: Option<Timestamp>) -> Result<()> {
-        let allow_unfinished = self.options.allow_unfinished;
-        self.create(BackupOptions {
+        let options = BackupOptions {
             at,
-            allow_unfinished,
+            allow_unfinished: self.options.allow_unfinished,
             ..BackupOptions::new(BackupKind::Full)
-        })
-        .await
-        .map(drop)
+        };
+        let created = self.create(options).await?;
+        created.map(drop).map_err(|broken| broken.problem)
     }
 
-    async fn create_incremental(&mut self, at: Timestamp, allow_unfinished: bool) -> Result<()> {
+    async fn create_incremental(
+        &mut self,
+        at: Timestamp,
+        allow_unfinished: bool,
+    ) -> Result<ChainResult<Manifest>> {
         let options = BackupOptions {
             at: Some(at),
             allow_unfinished,
             ..BackupOptions::new(BackupKind::Incremental)
         };
-        // If an earlier incremental backup was interrupted, `create` finishes that one instead, at its original
-        // timestamp. Another backup is then needed to reach `at`.
-        loop {
-            let created_ts = self.create(options).await?;
-            if created_ts >= at {
-                return Ok(());
-            }
-        }
+        self.create(options).await
     }
 
-    /// Creates a backup, and moves the schedule's protection to it. Returns its timestamp.
-    async fn create(&mut self, options: BackupOptions) -> Result<Timestamp> {
+    /// Creates a backup, and moves the schedule's protection to it.
+    async fn create(&mut self, options: BackupOptions) -> Result<ChainResult<Manifest>> {
         let source = BackupSource::Cluster(self.client);
         let options = BackupOptions {
             parallelism: self.options.parallelism,
             ..options
         };
-        self.list_again().await?;
-        let created =
-            create_protected(source, self.location, &self.listed, options, self.progress).await?;
-        let ts = created.manifest.ts;
-        let protected = self.renew(&created.manifest).await?;
-        if protected < ts {
-            self.advance_protection(&created.manifest, protected)
-                .await?;
+        self.list_again(options.last_base_ts()).await?;
+        let creation = Creation {
+            source,
+            location: self.location,
+            entries: &self.listed,
+            options,
+            progress: self.progress,
+        };
+        let created = match creation.run().await? {
+            Ok(created) => created,
+            Err(broken) => return Ok(Err(broken)),
+        };
+        for manifest in created.manifests() {
+            let protected = self.renew(manifest).await?;
+            if protected < manifest.ts {
+                self.advance_protection(manifest, protected).await?;
+            }
+            source.release(manifest).await?;
         }
-        source.release(&created.manifest).await?;
+        let manifest = created.manifest.clone();
         self.created.push(created);
-        Ok(ts)
+        Ok(Ok(manifest))
     }
 
     /// Moves the protection from `protected` to a complete backup, and tells the cluster about a gap between them.
     async fn advance_protection(&mut self, backup: &Manifest, protected: Timestamp) -> Result<()> {
-        self.list_again().await?;
-        let mut gaps = catalogue::gaps(&self.listed);
-        gaps.retain(|gap| protected < gap.before && gap.before <= backup.ts);
+        // A backup that continues the protected one leaves no gap.
+        let mut gaps = Vec::new();
+        if backup.first_ts() > protected {
+            self.list_again(protected).await?;
+            gaps = catalogue::gaps_after(&self.listed, protected);
+            gaps.retain(|gap| gap.before <= backup.ts);
+        }
 
         // A gap that didn't exist when the round began means that another command has completed a full backup since
         // then. If the changes in that gap are still protected, leave the protection where it is, so that the next
@@ -248,9 +313,11 @@ impl ScheduleRound<'_> {
             return Ok(());
         }
 
-        // The protection moves past the remaining gaps. Report the newest of them.
+        // The protection moves past the remaining gaps. Report the newest of them. The manifests don't show whether
+        // damaged data files extend it.
+        let damaged_after = self.damaged_after.take().unwrap_or(Timestamp::MAX);
         let passed = gaps.last().map(|gap| v1::BackupGap {
-            after_ts: gap.after.0,
+            after_ts: gap.after.min(damaged_after).0,
             before_ts: gap.before.0,
         });
         self.protection(backup).advance(backup.ts, passed).await?;
@@ -276,10 +343,10 @@ impl ScheduleRound<'_> {
     }
 }
 
-/// Turns the error of a backup whose data or files are gone into a warning, so that the round continues.
+/// Turns the error of a backup whose data or files are gone or damaged into a warning, so that the round continues.
 fn tolerate_lost_history(result: Result<()>, warning: &str) -> Result<()> {
     match result {
-        Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {
+        Err(error) if has_lost_data(&error) || error.kind == ErrorKind::Corrupt => {
             tracing::warn!(%error, "{warning}");
             Ok(())
         }

@@ -227,8 +227,8 @@ fn problem(gap: &ScheduleGap) -> Problem {
                 time(after),
                 time(before)
             ),
-            "add disk space, or run `kvorum backup schedule` with a shorter --every or a longer --protect-for. This \
-             warning ends after a day",
+            "if `kvorum backup verify` names missing or damaged files, check the storage. Otherwise, add disk space, or \
+             run `kvorum backup schedule` with a shorter --every or a longer --protect-for. This warning ends after a day",
         ),
     }
 }

@@ -47,12 +47,13 @@ backups contain, and the settings for object storage.";
 pub enum Command {
     /// Back up the whole cluster at one timestamp, while clients continue to write.
     ///
-    /// A protected timestamp keeps the data for the backup while it runs, and for a day after an interruption.
+    /// A protected timestamp keeps the data for the backup while it runs, and for a day after an interruption. The next
+    /// command then finishes the interrupted backup, and adds the later writes as an incremental backup.
     Create {
         #[command(flatten)]
         location: LocationArgs,
         /// Store only the changes since the previous backup. That backup must be within the changelog retention
-        /// period, unless a schedule protects the changes since then.
+        /// period, unless a schedule protects the changes since then. Fails if a file that it needs is missing or damaged.
         #[arg(long)]
         incremental: bool,
         /// The maximum size of each file before compression, in MiB.
@@ -106,6 +107,7 @@ pub enum Command {
     /// Create and prune backups regularly, until this process is stopped.
     ///
     /// A protected timestamp keeps the changes since the last backup, so every moment since the first one can be restored.
+    /// If a file that the next backup would need is missing or damaged, creates a full backup, and reports the gap.
     Schedule(schedule::Args),
     /// Write a new encryption key to a file. Without this file, encrypted backups can't be restored.
     CreateKey {

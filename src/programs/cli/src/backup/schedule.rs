@@ -126,7 +126,9 @@ async fn back_up(
         kvorum_backup_tool::create_scheduled(&client, location, options, &show::progress_bars())
             .await?;
     for created in backups {
-        round.has_full_backup |= created.manifest.kind() == BackupKind::Full;
+        round.has_full_backup |= created
+            .manifests()
+            .any(|manifest| manifest.kind() == BackupKind::Full);
         show::created(context, &created)?;
     }
     Ok(round)
@@ -143,6 +145,9 @@ async fn prune(
     };
     let keep_ms = keep.as_millis().try_into().unwrap_or(u64::MAX);
     let oldest = Timestamp::from_ms(now.ms().saturating_sub(keep_ms));
+    if !kvorum_backup_tool::may_prune(location, oldest).await? {
+        return Ok(());
+    }
     let report = kvorum_backup_tool::prune(location, oldest, false, &show::progress_bars()).await?;
     for problem in &report.unreadable {
         tracing::error!(backup = problem.backup, error = %problem.error, "a backup is unreadable, and is never deleted");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::tuning::PROGRESS_LINE_INTERVAL;
 use kvorum_backup_tool::{
-    BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, PruneReport,
+    BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, Manifest, PruneReport,
     RestoreOptions, RestoreReport,
 };
 use kvorum_command::context::CliContext;
@@ -84,33 +84,42 @@ fn time(ts: Timestamp) -> String {
 }
 
 pub fn created(context: &CliContext, created: &CreatedBackup) -> Result<(), CliError> {
+    const FINISHED: &str = "finished the interrupted";
     let CreatedBackup {
         manifest,
         was_resumed,
+        finished,
     } = created;
-    let id = manifest.id();
-    let rows = manifest.rows();
-    let size_bytes = manifest.size_bytes();
-
-    let verb = if *was_resumed {
-        "finished the interrupted"
+    let mut text = Text::from_iter(
+        finished
+            .iter()
+            .map(|earlier| backup_line(FINISHED, earlier)),
+    );
+    if *was_resumed && finished.is_none() {
+        text.push(backup_line(FINISHED, manifest));
     } else {
-        "created"
-    };
+        text.push(backup_line("created", manifest));
+    }
+    let object = json!({
+        "id": manifest.id(), "ts": manifest.ts.0, "rows": manifest.rows(), "size_bytes": manifest.size_bytes(),
+        "resumed": was_resumed, "finished": finished.as_ref().map(Manifest::id),
+    });
+    context.print(text, object)
+}
+
+fn backup_line(verb: &str, manifest: &Manifest) -> String {
     let noun = if manifest.kind() == BackupKind::Full {
         "key"
     } else {
         "change"
     };
+    let rows = manifest.rows();
     let plural = if rows == 1 { "" } else { "s" };
-    let size = output::mebibytes(size_bytes);
-    let text = format!(
-        "{verb} backup {id} at {}: {rows} {noun}{plural}, {size}",
+    let size = output::mebibytes(manifest.size_bytes());
+    format!(
+        "{verb} backup {} at {}: {rows} {noun}{plural}, {size}",
+        manifest.id(),
         time(manifest.ts)
-    );
-    context.print(
-        text,
-        json!({ "id": id, "ts": manifest.ts.0, "rows": rows, "size_bytes": size_bytes, "resumed": was_resumed }),
     )
 }
 

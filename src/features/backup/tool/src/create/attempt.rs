@@ -9,15 +9,18 @@
 //! | --- | --- | --- |
 //! | success | | is completed |
 //! | `TooOld` | the cluster has deleted the history that the backup needs, or has lost its mark | is discarded |
-//! | `Conflict` | `check_files_exist` has found that a data file or the previous backup is gone | is discarded |
+//! | `Conflict` | a file of the backup, or of one that it needs, is gone or damaged | is discarded |
 //! | another error | for example, the cluster is unavailable | stays unfinished, for a later attempt |
 //!
 //! Several commands may work on the same backup at once. The first one that creates the manifest file decides for all of
 //! them: the file contains either the manifest, or a note that the backup is discarded.
 
+use tokio::sync::Mutex;
+
 use super::BackupOptions;
 use crate::copy::RowCopier;
-use crate::location::{BackupLocation, ManifestFile};
+use crate::integrity::{IntactChain, IntegrityCheck, chain_lower_bound};
+use crate::location::{BackupLocation, FileVersions};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use kvorum_backup_format::manifest::{BackupKind, Manifest};
@@ -29,6 +32,10 @@ pub(super) struct BackupWriter<'a> {
     pub manifest: Manifest,
     pub options: BackupOptions,
     pub progress: ReportProgress<'a>,
+    /// The chain that an incremental backup continues.
+    pub base: Option<IntactChain>,
+    /// The versions with which the manifest's files are known to be intact.
+    pub versions: Mutex<FileVersions>,
 }
 
 /// How a command wants to end a backup. Another command may already have decided otherwise.
@@ -46,7 +53,13 @@ impl BackupWriter<'_> {
             Err(error) if error.kind == ErrorKind::TooOld => {
                 self.discard(self.explain_too_old(&error)).await
             }
-            Err(error) if error.kind == ErrorKind::Conflict => self.discard(error).await,
+            // The next backup of fixed rows has the same id, so a note that it is discarded would block the location.
+            Err(error)
+                if error.kind == ErrorKind::Conflict
+                    && matches!(self.source, BackupSource::Cluster(_)) =>
+            {
+                self.discard(error).await
+            }
             Err(error) => Err(error),
         }
     }
@@ -63,13 +76,29 @@ impl BackupWriter<'_> {
             max_file_bytes: self.options.file_bytes,
             parallelism: self.options.parallelism,
             progress: self.progress,
+            versions: &self.versions,
         };
         copier.run(&mut self.manifest).await?;
 
         // Check that the cluster was not put back during the copy. Unlike the first mark, the new one is stored after all
         // writes that the backup contains. So the next backup notices if the cluster has lost any of them.
         self.manifest.mark = self.source.mark(self.manifest.mark).await?;
-        self.check_files_exist().await
+
+        // While this command was running or stalled, another one may have pruned or discarded backups.
+        let versions = std::mem::take(self.versions.get_mut());
+        let checked = self
+            .integrity()
+            .copied(&self.manifest, self.base.as_ref(), &versions)
+            .await?;
+        self.manifest.fingerprint = checked.map_err(|problem| self.lost_files(&problem))?;
+        Ok(())
+    }
+
+    fn integrity(&self) -> IntegrityCheck<'_> {
+        IntegrityCheck {
+            location: self.location,
+            progress: self.progress,
+        }
     }
 
     /// Completes the backup, unless another command has discarded it.
@@ -81,7 +110,7 @@ impl BackupWriter<'_> {
 
     /// Discards a backup that this command can never finish, and fails with `reason`. Succeeds if another command has
     /// completed the backup.
-    async fn discard(&self, reason: Error) -> Result<Manifest> {
+    pub async fn discard(&self, reason: Error) -> Result<Manifest> {
         self.conclude(Proposal::Discard).await?.ok_or(reason)
     }
 
@@ -99,6 +128,17 @@ impl BackupWriter<'_> {
             self.source.release(&self.manifest).await?;
             return Ok(None);
         };
+
+        // Another command has completed the backup with its own files, possibly long ago.
+        if proposed != Some(&manifest) {
+            let since = chain_lower_bound(&manifest);
+            if let Err(broken) = self.integrity().chain(&id, since).await? {
+                return Err(Error::corrupt(format!(
+                    "backup {id} already exists, but can't be restored: {}. Create a full backup in another location",
+                    broken.problem
+                )));
+            }
+        }
 
         // Report the backup to the cluster, which shows the age of its last backup. A backup doesn't count if it was taken
         // while an import or the restore of a prefix was unfinished, because it lacks some of their keys.
@@ -131,23 +171,11 @@ impl BackupWriter<'_> {
         Error::new(ErrorKind::Conflict, message)
     }
 
-    /// Fails with `Conflict` if a file that this backup needs is gone. While this command was stalled or interrupted,
-    /// another one may have pruned or discarded backups.
-    async fn check_files_exist(&self) -> Result<()> {
-        let names = self.location.file_names(&self.manifest.id()).await?;
-        for file in &self.manifest.files {
-            if !names.contains(&file.name()) {
-                return Err(self.discarded());
-            }
-        }
-
-        // An incremental backup also needs the backup that it continues.
-        let Some(previous) = &self.manifest.previous else {
-            return Ok(());
-        };
-        match self.location.read_manifest(previous).await? {
-            Ok(ManifestFile::Present(_)) => Ok(()),
-            _ => Err(self.discarded()),
-        }
+    pub fn lost_files(&self, problem: &Error) -> Error {
+        let message = format!(
+            "backup {} can't be completed, because {problem}: create a new backup",
+            self.manifest.id()
+        );
+        Error::new(ErrorKind::Conflict, message)
     }
 }

@@ -1,9 +1,18 @@
 //! Creates backups. They read at one timestamp, so writes continue in the meantime.
 //!
-//! 1. Continue an interrupted backup if possible. Otherwise, choose a timestamp and begin a new manifest.
+//! 1. Choose a timestamp, and begin a new manifest. For an incremental backup, check the backups that it needs (see
+//!    `integrity`).
 //! 2. Copy the rows (see `copy`).
 //! 3. Store the manifest, or discard the backup (see `attempt`). If several commands work on one backup, the first to
 //!    do so decides.
+//!
+//! An interrupted backup has the timestamp of its first attempt, and so lacks the later writes. A command finishes it, so
+//! that its work isn't lost, and then adds these writes as an incremental backup:
+//!
+//! ```text
+//! at 10   a command begins 10-full, and is interrupted
+//! at 30   the next one finishes 10-full, and creates 30-incremental on top of it
+//! ```
 //!
 //! Terms:
 //!
@@ -19,23 +28,26 @@
 
 mod attempt;
 
+use tokio::sync::Mutex;
+
 use crate::DEFAULT_PARALLELISM;
 use crate::catalogue::{self, BackupEntry, BackupState};
+use crate::injected_bugs::KEEPS_OLD_TIMESTAMP;
+use crate::integrity::{BrokenChain, ChainResult, IntactChain, IntegrityCheck, chain_lower_bound};
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
 use attempt::BackupWriter;
 use kvorum_backup_format::manifest::{BackupKind, Manifest, ResumePoint};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, bugs};
 
 /// The settings of a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupOptions {
     /// Whether the backup is full or incremental.
     pub kind: BackupKind,
-    /// The timestamp of a new backup. `None` means now. An interrupted backup that is continued instead keeps its own
-    /// timestamp, which may be earlier.
+    /// The timestamp of the backup. `None` means now.
     pub at: Option<Timestamp>,
     /// A data file ends when its rows reach this size. Small backups have smaller files.
     pub file_bytes: usize,
@@ -60,92 +72,274 @@ impl BackupOptions {
             allow_unfinished: false,
         }
     }
+
+    /// Returns the latest timestamp of a backup that this one could continue.
+    pub(crate) fn last_base_ts(self) -> Timestamp {
+        self.at.map_or(Timestamp::MAX, Timestamp::prev)
+    }
 }
 
 /// A finished backup.
 #[derive(Clone, Debug)]
 pub struct CreatedBackup {
-    /// The description of the backup.
+    /// The backup with the requested timestamp.
     pub manifest: Manifest,
-    /// Whether an interrupted backup was continued. The backup then has the timestamp of its first attempt.
+    /// Whether the work of an interrupted backup was used.
     pub was_resumed: bool,
+    /// The interrupted backup, if it has an earlier timestamp. [`manifest`](Self::manifest) is then an incremental backup
+    /// that continues it, even if a full one was requested.
+    pub finished: Option<Manifest>,
 }
 
-/// Creates a backup. If the newest backup of this kind was interrupted, continues it instead, as long as
-/// the cluster still has the data at its timestamp. A protected timestamp keeps this data for a day after the interruption.
+impl CreatedBackup {
+    /// Returns the backups that were completed, oldest first.
+    pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        self.finished.iter().chain([&self.manifest])
+    }
+}
+
+/// Creates a backup that can be restored, and that contains all writes that were acknowledged before this call.
+///
+/// If the newest backup of this kind was interrupted, finishes it, and adds the later writes as an incremental backup.
+/// This needs the data at its timestamp, which a protected timestamp keeps for a day after the interruption.
 ///
 /// # Errors
 ///
 /// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
+/// - `Corrupt` if an incremental backup would need a file that is missing or damaged. `Invalid` if it is archived.
 /// - `TooOld` if the cluster no longer has the required changes or versions, or was put back to an earlier state.
 /// - `Denied` if this program doesn't support the version of the cluster, or of a backup in the location.
-/// - `Conflict` if another command has discarded or pruned the backup.
+/// - `Conflict` if another command has discarded or pruned the backup, or if a file was damaged in the meantime.
 /// - `Unavailable` if the cluster or the storage fails. The backup can then be continued. Also while a restore or an
 ///   import is unfinished.
 pub async fn create(
     source: BackupSource<'_>,
     location: &BackupLocation,
-    options: BackupOptions,
+    mut options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    let entries = catalogue::list(location).await?;
-    let created = create_protected(source, location, &entries, options, progress).await?;
-    source.release(&created.manifest).await?;
-    Ok(created)
-}
-
-/// Like [`create`], but the caller must release the protection of the complete backup. `entries` are the location's backups.
-pub(crate) async fn create_protected(
-    source: BackupSource<'_>,
-    location: &BackupLocation,
-    entries: &[BackupEntry],
-    options: BackupOptions,
-    progress: ReportProgress<'_>,
-) -> Result<CreatedBackup> {
-    check_location(entries, &source.cluster_id())?;
-    let writer_for = |manifest| BackupWriter {
+    if let BackupSource::Fixed { ts, .. } = source {
+        options.at.get_or_insert(ts);
+    }
+    let entries = catalogue::list_recent(location, options.last_base_ts(), &[]).await?;
+    let creation = Creation {
         source,
         location,
-        manifest,
+        entries: &entries,
         options,
         progress,
     };
+    let created = creation.run().await?.map_err(refuse_broken_chain)?;
+    for manifest in created.manifests() {
+        source.release(manifest).await?;
+    }
+    Ok(created)
+}
 
-    if let Some(interrupted) = interrupted_backup(entries, options) {
-        match writer_for(interrupted.clone()).run().await {
-            Ok(manifest) => {
-                return Ok(CreatedBackup {
-                    manifest,
+fn refuse_broken_chain(BrokenChain { problem, .. }: BrokenChain) -> Error {
+    let message = format!(
+        "an incremental backup could not be restored, because {problem}. No backup was created: create a full backup"
+    );
+    Error::new(problem.kind, message)
+}
+
+/// One call of [`create`].
+pub(crate) struct Creation<'a> {
+    pub source: BackupSource<'a>,
+    pub location: &'a BackupLocation,
+    /// The result of [`catalogue::list_recent`] for [`BackupOptions::last_base_ts`].
+    pub entries: &'a [BackupEntry],
+    pub options: BackupOptions,
+    pub progress: ReportProgress<'a>,
+}
+
+impl<'a> Creation<'a> {
+    /// Like [`create`], but the caller must release the protections of the complete backups.
+    pub async fn run(&self) -> Result<ChainResult<CreatedBackup>> {
+        check_location(self.entries, &self.source.cluster_id())?;
+        let is_full = self.options.kind == BackupKind::Full;
+
+        if let Some(finished) = self.finish_interrupted().await? {
+            let ts = self.timestamp().await?;
+            if finished.ts >= ts || bugs::on(KEEPS_OLD_TIMESTAMP) {
+                return Ok(Ok(CreatedBackup {
+                    manifest: finished,
                     was_resumed: true,
-                });
+                    finished: None,
+                }));
             }
-            // Its data or its files are gone, so begin a new backup.
-            Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
-            Err(error) => return Err(error),
+            match self.write_new(ts, Some(&finished), finished.series).await {
+                Ok(Ok(manifest)) => {
+                    return Ok(Ok(CreatedBackup {
+                        manifest,
+                        was_resumed: true,
+                        finished: Some(finished),
+                    }));
+                }
+                Ok(Err(broken)) if !is_full => return Ok(Err(broken)),
+                Err(error) if !is_full || !has_lost_data(&error) => return Err(error),
+                // A new full backup needs neither the finished one nor the changes since then.
+                Ok(Err(BrokenChain { problem: error, .. })) | Err(error) => {
+                    tracing::warn!(%error, "can't add the later writes to the interrupted backup; creating a new one");
+                    self.source.release(&finished).await?;
+                }
+            }
+        }
+
+        // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
+        // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs
+        // the changes since its base. Every backup of a running cluster protects what it needs when its copy begins.
+        let series = series_of(self.entries).unwrap_or_else(rand::random);
+        if is_full
+            && self.options.at.is_none()
+            && let Some(mut protection) = self.source.protection(series, BackupKind::Full)
+        {
+            protection.begin().await?;
+        }
+        let ts = self.timestamp().await?;
+        let base = match self.options.kind {
+            BackupKind::Full => None,
+            BackupKind::Incremental => Some(base_of_incremental(self.entries, ts)?),
+        };
+        let written = self.write_new(ts, base, series).await?;
+        Ok(written.map(|manifest| CreatedBackup {
+            manifest,
+            was_resumed: false,
+            finished: None,
+        }))
+    }
+
+    async fn timestamp(&self) -> Result<Timestamp> {
+        match self.options.at {
+            Some(ts) => Ok(ts),
+            None => self.source.timestamp().await,
         }
     }
 
-    let unfinished = new_manifest(source, entries, options).await?;
-    let manifest = writer_for(unfinished).run().await?;
-    Ok(CreatedBackup {
-        manifest,
-        was_resumed: false,
-    })
+    /// Finishes the interrupted backup at its own timestamp. Returns `None` if there is none, or if its data is lost.
+    async fn finish_interrupted(&self) -> Result<Option<Manifest>> {
+        let Some(partial) = interrupted_backup(self.entries, self.options) else {
+            return Ok(None);
+        };
+        let mut writer = self.writer(partial.clone(), None);
+        let finished = match self.check_interrupted(&mut writer).await? {
+            None => writer.run().await,
+            // The new backup has the same id, and starts again.
+            Some(_) if self.options.at == Some(partial.ts) => return Ok(None),
+            Some(problem) => writer.discard(writer.lost_files(&problem)).await,
+        };
+        match finished {
+            Err(error) if has_lost_data(&error) => {
+                tracing::warn!(%error, "can't continue the interrupted backup");
+                Ok(None)
+            }
+            finished => finished.map(Some),
+        }
+    }
+
+    /// Checks the files that an interrupted backup has written or needs. Returns the problem of one of them.
+    async fn check_interrupted(&self, writer: &mut BackupWriter<'_>) -> Result<Option<Error>> {
+        if let Some(previous) = &writer.manifest.previous {
+            let listed = self.entries.iter().find(|entry| entry.id == *previous);
+            let since = listed.and_then(any_manifest).map(chain_lower_bound);
+            match self
+                .integrity()
+                .chain(previous, since.unwrap_or_default())
+                .await?
+            {
+                Ok(chain) => writer.base = Some(chain),
+                Err(broken) => return Ok(Some(broken.problem)),
+            }
+        }
+        match self.integrity().interrupted(&writer.manifest).await? {
+            Ok(versions) => writer.versions = Mutex::new(versions),
+            Err(problem) => return Ok(Some(problem)),
+        }
+        Ok(None)
+    }
+
+    /// Writes a new backup at `ts`. It is incremental if it has a `base`.
+    async fn write_new(
+        &self,
+        ts: Timestamp,
+        base: Option<&Manifest>,
+        series: u64,
+    ) -> Result<ChainResult<Manifest>> {
+        let unfinished = unfinished_restore(self.source, ts).await?;
+        if let Some(unfinished) = unfinished {
+            unfinished.check_backup_is_allowed(self.options)?;
+        }
+        let resume = match base {
+            None => ResumePoint::Snapshot(Vec::new()),
+            Some(base) => ResumePoint::ChangesAfter(base.ts),
+        };
+        let manifest = Manifest {
+            // Read after `ts` was chosen, so that no row has a newer format.
+            cluster_version: self.source.cluster_version().await?,
+            cluster_id: self.source.cluster_id(),
+            ts,
+            previous: base.map(Manifest::id),
+            files: Vec::new(),
+            resume: Some(resume),
+            mark: base.and_then(|base| base.mark),
+            series,
+            lacks_keys: unfinished.is_some(),
+            fingerprint: None,
+        };
+
+        let mut chain = None;
+        if let Some(base) = base {
+            // The check may have to read all files of the chain, so keep the changes meanwhile.
+            if let Some(mut protection) = self.source.protection(series, BackupKind::Incremental) {
+                protection.hold(base.ts).await?;
+            }
+            match self
+                .integrity()
+                .chain(&base.id(), chain_lower_bound(base))
+                .await?
+            {
+                Ok(intact) => chain = Some(intact),
+                Err(broken) => {
+                    self.source.release(&manifest).await?;
+                    return Ok(Err(broken));
+                }
+            }
+        }
+        self.writer(manifest, chain).run().await.map(Ok)
+    }
+
+    fn writer(&self, manifest: Manifest, base: Option<IntactChain>) -> BackupWriter<'a> {
+        BackupWriter {
+            source: self.source,
+            location: self.location,
+            manifest,
+            options: self.options,
+            progress: self.progress,
+            base,
+            versions: Mutex::default(),
+        }
+    }
+
+    fn integrity(&self) -> IntegrityCheck<'a> {
+        IntegrityCheck {
+            location: self.location,
+            progress: self.progress,
+        }
+    }
 }
 
-/// Returns the partial manifest of the interrupted backup that a command with these options continues.
+/// Whether a backup has failed because its history in the cluster, or its files, are gone.
+pub(crate) fn has_lost_data(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict)
+}
+
+/// Returns the partial manifest of the interrupted backup that a command with these options finishes.
 ///
 /// The only candidate is the newest backup of the requested kind at or before `options.at`. It is continued if it has a
-/// partial manifest, unless it is incremental and a complete full backup lies between it and `options.at`.
+/// partial manifest, except in these cases:
 ///
-/// The candidate may be older than an explicit `at`, so that its work isn't lost. A caller that must reach `at` repeats
-/// the call, as the schedule does for incremental backups:
-///
-/// ```text
-/// location                   full at 10, interrupted incremental at 20
-/// incremental with at = 30   finishes the backup at 20
-/// the same call again        creates the backup from 20 to 30
-/// ```
+/// - It is incremental, and a complete full backup lies between it and `options.at`.
+/// - It is full, and older than an explicit `at`. The incremental backup up to `at` may already exist in another chain.
 fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option<&Manifest> {
     let requested_ts = options.at.unwrap_or(Timestamp::MAX);
 
@@ -157,11 +351,11 @@ fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option
         }
 
         if entry.kind == options.kind {
+            let is_too_old =
+                entry.kind == BackupKind::Full && options.at.is_some_and(|at| entry.ts < at);
             return match &entry.state {
-                BackupState::Incomplete(partial) => partial.as_ref(),
-                BackupState::Complete(_)
-                | BackupState::Unreadable(_)
-                | BackupState::Archived(_) => None,
+                BackupState::Incomplete(partial) if !is_too_old => partial.as_ref(),
+                _ => None,
             };
         }
         // A complete full backup makes earlier incremental ones unnecessary, but not the reverse.
@@ -170,56 +364,6 @@ fn interrupted_backup(entries: &[BackupEntry], options: BackupOptions) -> Option
         }
     }
     None
-}
-
-/// Chooses the timestamp of a new backup, and returns its partial manifest, which has no files yet.
-async fn new_manifest(
-    source: BackupSource<'_>,
-    entries: &[BackupEntry],
-    options: BackupOptions,
-) -> Result<Manifest> {
-    let series = series_of(entries).unwrap_or_else(rand::random);
-
-    // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
-    // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs
-    // the changes since its base. Every backup of a running cluster protects what it needs when its copy begins.
-    if options.kind == BackupKind::Full
-        && options.at.is_none()
-        && let Some(mut protection) = source.protection(series, options.kind)
-    {
-        protection.begin().await?;
-    }
-    let ts = match options.at {
-        Some(ts) => ts,
-        None => source.timestamp().await?,
-    };
-
-    let unfinished = unfinished_restore(source, ts).await?;
-    if let Some(unfinished) = unfinished {
-        unfinished.check_backup_is_allowed(options)?;
-    }
-
-    let base = match options.kind {
-        BackupKind::Full => None,
-        BackupKind::Incremental => Some(base_of_incremental(entries, ts)?),
-    };
-    let resume = match base {
-        None => ResumePoint::Snapshot(Vec::new()),
-        Some(base) => ResumePoint::ChangesAfter(base.ts),
-    };
-
-    Ok(Manifest {
-        // Read after `ts` was chosen, so that no row has a newer format.
-        cluster_version: source.cluster_version().await?,
-        cluster_id: source.cluster_id(),
-        ts,
-        previous: base.map(Manifest::id),
-        files: Vec::new(),
-        resume: Some(resume),
-        mark: base.and_then(|base| base.mark),
-        series,
-        lacks_keys: unfinished.is_some(),
-    })
 }
 
 /// What an unfinished restore or import writes.
@@ -265,7 +409,7 @@ async fn unfinished_restore(
     Ok(None)
 }
 
-/// Checks that all backups in a location are of this cluster, and match this command's encryption key.
+/// Checks that these backups are of this cluster, and match this command's encryption key.
 ///
 /// A wrong, missing or superfluous key makes a backup unreadable with `Denied`, as does an unsupported version.
 /// Backups that are unreadable with another error, such as damaged ones, are ignored, and so are archived ones.
@@ -304,10 +448,11 @@ fn any_manifest(entry: &BackupEntry) -> Option<&Manifest> {
     }
 }
 
-/// Returns the newest backup before `ts` whose chain back to a full backup is complete.
+/// Returns the newest complete backup before `ts`. The incremental backup also covers the time of any later backups that
+/// have lost their manifests.
 fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&Manifest> {
     for entry in entries.iter().rev() {
-        if entry.ts < ts && catalogue::chain(entries, entry).is_ok() {
+        if entry.ts < ts && entry.manifest().is_ok() {
             return entry.manifest();
         }
     }
