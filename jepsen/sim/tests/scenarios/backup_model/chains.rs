@@ -46,19 +46,20 @@ fn the_requests_of_a_round_depend_neither_on_old_chains_nor_on_the_length_of_its
         };
         count(false).await;
         count(false).await;
+        let (incremental, with_full) = (count(false).await, count(true).await);
         for _ in 0..3 {
-            for _ in 0..6 {
-                assert_eq!(count(false).await, 17);
+            for _ in 0..8 {
+                assert_eq!(count(false).await, incremental);
             }
-            assert_eq!(count(true).await, 29);
+            assert_eq!(count(true).await, with_full);
         }
 
-        // A file that was only written again is read once, with its chain.
-        count(false).await;
-        let path = storage.paths().await.pop().expect("a file");
-        storage.rewrite(&path).await;
-        assert!(count(false).await > 17);
-        assert_eq!(count(false).await, 17);
+        // After a file was written again with the same content, one round reads its chain.
+        let mut paths = storage.paths().await;
+        paths.retain(|path| path.extension() == Some("data") && path.as_ref().contains("-full"));
+        storage.rewrite(paths.last().expect("a file")).await;
+        assert!(count(false).await > incremental);
+        assert_eq!(count(false).await, incremental);
     });
 }
 

@@ -104,8 +104,9 @@ impl IntegrityCheck<'_> {
     pub async fn interrupted(self, partial: &Manifest) -> Result<FileContent<FileVersions>> {
         let mut listing = self.location.list_files(partial.ts).await?;
         let versions = listing.remove(&(partial.ts, partial.kind()));
-        let read = self.read(&partial.id(), Vec::from_iter(&partial.files));
-        Ok(read.await?.map(|()| versions.unwrap_or_default()))
+        let files = Vec::from_iter(&partial.files);
+        let read = self.read(&partial.id(), files).await?;
+        Ok(read.map(|()| versions.unwrap_or_default()))
     }
 
     /// Checks a backup that is about to be completed, and returns its fingerprint. Reads only what has changed since
