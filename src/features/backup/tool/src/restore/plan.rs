@@ -17,6 +17,7 @@
 use tokio::time::{Instant, sleep};
 
 use crate::catalogue::{self, BackupEntry};
+use crate::injected_bugs::IGNORES_NEWER_BACKUPS;
 use crate::restore_record::{
     RecordedOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
@@ -26,7 +27,7 @@ use crate::tuning::{VERSION_POLL_INTERVAL, VERSION_RAISE_TIMEOUT};
 use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_definitions::lease_keys;
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyRange, Result, Timestamp, bugs};
 
 /// The default number of replicas.
 const NODES_PER_RANGE: usize = 3;
@@ -163,6 +164,9 @@ fn is_outdated(
     entries: &[BackupEntry],
     at: Option<Timestamp>,
 ) -> Result<bool> {
+    if bugs::on(IGNORES_NEWER_BACKUPS) {
+        return Ok(false);
+    }
     let (cluster_id, requested) = requested_state(entries, at)?;
     let is_later = requested > stored.restored_ts();
     if cluster_id != stored.cluster_id
