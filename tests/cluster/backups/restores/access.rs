@@ -25,6 +25,7 @@ async fn the_backup_of_a_cluster_with_tls_needs_tls() -> Result<()> {
     // Only its users show that a backup of an earlier version needs TLS.
     let cluster = Cluster::start_single().await;
     cluster.client().await.put("salary/ada", "9000").await?;
+    let before_users = old.run(on(&cluster), "create")["ts"].take();
     crate::security::success(
         on(&cluster)
             .args(["user", "create", "ada", "--no-password"])
@@ -46,6 +47,8 @@ async fn the_backup_of_a_cluster_with_tls_needs_tls() -> Result<()> {
             assert!(refusal.contains("--allow-without-tls"), "{refusal}");
         }
     }
+    let refusal = old.fail(on(&cluster), &format!("restore --at {before_users}"), 7);
+    assert!(refusal.contains("--allow-without-tls"), "{refusal}");
     assert_eq!(rows(&client, ScanOptions::all()).await, []);
     without_users.run(on(&cluster), "restore --allow-without-tls");
     assert!(client.get("salary/ada").await?.is_some());

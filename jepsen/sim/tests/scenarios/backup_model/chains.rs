@@ -1,6 +1,6 @@
 //! What the check of a chain costs, and that its shortcut finds the same damage as reading all files.
 
-use kvorum_backup_tool::{BackupKind, BackupOptions, BackupSource, CreatedBackup};
+use kvorum_backup_tool::{BackupKind, BackupOptions, BackupSource, BackupState, CreatedBackup};
 use kvorum_client::Client;
 use kvorum_types::{ErrorKind, Result, Timestamp};
 use tokio::time::sleep;
@@ -160,5 +160,48 @@ fn a_schedule_reports_a_broken_chain_even_if_it_cannot_replace_it() {
             assert!(matches!(&created[..], [only] if only.manifest.kind() == kind));
             assert!(is_newest_intact(&storage).await && has_gap().await);
         }
+    });
+}
+
+#[test]
+fn a_full_backup_finishes_the_interrupted_incremental_one_before_it() {
+    run(|| async {
+        let client = start_single_node().await.client().await;
+        let mut resumable = 0;
+        for steps in (0..60).step_by(3) {
+            let storage = TestStorage::default();
+            let location = storage.location();
+            create(&client, &location, BackupKind::Full)
+                .await
+                .expect("created");
+            for key in 0..6 {
+                client
+                    .put(format!("k/{key}"), "x".repeat(200))
+                    .await
+                    .expect("written");
+            }
+            storage.controls.lock().steps_until_failure = Some(steps);
+            let interrupted = create(&client, &location, BackupKind::Incremental).await;
+            storage.controls.lock().steps_until_failure = None;
+
+            let entries = kvorum_backup_tool::list(&location).await.expect("listed");
+            if !matches!(
+                entries.last().expect("a backup").state,
+                BackupState::Incomplete(Some(_))
+            ) {
+                continue;
+            }
+            interrupted.expect_err("interrupted");
+            resumable += 1;
+            create(&client, &location, BackupKind::Full)
+                .await
+                .expect("created");
+            let entries = kvorum_backup_tool::list(&location).await.expect("listed");
+            assert!(
+                entries.iter().all(|entry| entry.manifest().is_ok()),
+                "{entries:?}"
+            );
+        }
+        assert!(resumable > 0);
     });
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use super::AccessRules;
-use crate::{AcceptedCertificates, AccessLevel, Grant, Permissions};
+use crate::{AcceptedCertificates, AccessLevel, Grant, Permissions, UserQuota};
 
 /// The names of the restored users and roles that have lost access.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,7 +22,7 @@ pub struct RevokedAccess {
     pub dropped_users: BTreeSet<String>,
     /// The users whose passwords were changed later, and who now have none.
     pub users_without_password: BTreeSet<String>,
-    /// The users who have lost roles, or accept fewer certificates.
+    /// The users who have lost roles, accept fewer certificates, or have a lower quota.
     pub restricted_users: BTreeSet<String>,
     /// The roles that were dropped, or have lost grants.
     pub restricted_roles: BTreeSet<String>,
@@ -72,6 +72,11 @@ impl AccessRules {
                     .certificates = certificates;
                 revoked.restricted_users.insert(name.clone());
             }
+            let quota = common_quota(user.quota, later_user.quota);
+            if quota != user.quota {
+                user.quota = quota;
+                revoked.restricted_users.insert(name.clone());
+            }
             self.users.insert(name, user);
         }
 
@@ -106,6 +111,18 @@ fn common_grants(restored: &[Grant], later: &[Grant]) -> Vec<Grant> {
     let is_replacement = |grant: &&Grant| allowed_before.includes(grant) && !kept.includes(grant);
     common.extend(later.iter().filter(is_replacement).cloned());
     common
+}
+
+fn common_quota(a: UserQuota, b: UserQuota) -> UserQuota {
+    let stricter = |a: u32, b: u32| match (a, b) {
+        (0, other) | (other, 0) => other,
+        _ => a.min(b),
+    };
+    UserQuota {
+        connections: stricter(a.connections, b.connections),
+        requests_per_s: stricter(a.requests_per_s, b.requests_per_s),
+        memory_mib: stricter(a.memory_mib, b.memory_mib),
+    }
 }
 
 fn common_certificates(a: &AcceptedCertificates, b: &AcceptedCertificates) -> AcceptedCertificates {
@@ -200,6 +217,24 @@ mod tests {
             assert_eq!(rules.permissions(&rules.users["ada"]).grants(), []);
             assert_ne!(revoked, RevokedAccess::default());
         }
+    }
+
+    #[test]
+    fn a_later_quota_remains_only_if_it_is_stricter() {
+        let quota = |connections, requests_per_s, memory_mib| UserQuota {
+            connections,
+            requests_per_s,
+            memory_mib,
+        };
+        assert_eq!(common_quota(quota(0, 5, 5), quota(7, 0, 9)), quota(7, 5, 5));
+        let limit = AccessChange::SetQuota {
+            connections: Some(3),
+            requests_per_s: None,
+            memory_mib: None,
+        };
+        let (rules, revoked) = restored_before(&[limit]);
+        assert_eq!(rules.users["ada"].quota, quota(3, 0, 0));
+        assert!(revoked.restricted_users.contains("ada"));
     }
 
     #[test]

@@ -248,11 +248,16 @@ pub fn restored(
             report.consumers.join(", ")
         ));
     }
-    if report.has_unknown_consumers {
+    if report.refuses_missing_consumers {
         text.push(format!(
             "the backup doesn't record its consumers, so each consumer must start with `--since scan` or `--restart`, \
              until you run `kvorum consumer drop {UNKNOWN_CONSUMERS}`"
         ));
+    } else if report.has_unknown_consumers {
+        text.push(
+            "the backup doesn't record its consumers. Start those of the restored keys with `--since scan`, or they will \
+             skip their backlog",
+        );
     }
     for warning in &report.index_warnings {
         text.push(warning);
@@ -283,7 +288,7 @@ pub fn restored(
         ),
         (
             &revoked.restricted_users,
-            "these users lack the roles or certificates that they lost later".to_owned(),
+            "these users lack the roles, certificates or quotas that they lost later".to_owned(),
         ),
         (
             &revoked.restricted_roles,

@@ -186,6 +186,10 @@ impl<'a> Creation<'a> {
             }
         }
 
+        if is_full && self.options.at.is_none() {
+            self.finish_last_incremental().await;
+        }
+
         // Protect the history before the timestamp is chosen, so that it can't be discarded in between. This covers
         // only timestamps from now on, so it can't help a backup with an explicit `at`, or an incremental one, which needs
         // the changes since its base. Every backup of a running cluster protects what it needs when its copy begins.
@@ -234,6 +238,24 @@ impl<'a> Creation<'a> {
                 Ok(None)
             }
             finished => finished.map(Some),
+        }
+    }
+
+    /// Finishes an interrupted incremental backup, which no command would continue after a new full one. It may be the
+    /// second half of an earlier attempt of this command. The full backup doesn't need it, so a failure is only logged.
+    async fn finish_last_incremental(&self) {
+        let options = BackupOptions {
+            kind: BackupKind::Incremental,
+            ..self.options
+        };
+        let finish = async {
+            match (Self { options, ..*self }).finish_interrupted().await? {
+                Some(finished) => self.source.release(&finished).await,
+                None => Ok(()),
+            }
+        };
+        if let Err(error) = finish.await {
+            tracing::warn!(%error, "can't finish the interrupted incremental backup");
         }
     }
 

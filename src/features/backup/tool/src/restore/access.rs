@@ -14,7 +14,23 @@ use kvorum_definitions::records::USES_TLS;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-impl RunningRestore<'_> {
+/// The access to a cluster, as one of its backups records it.
+struct RecordedAccess<'a> {
+    backup: &'a Manifest,
+    rules: AccessRules,
+    uses_tls: bool,
+}
+
+impl<'a> RunningRestore<'a> {
+    /// Returns the backups after the restored timestamp, newest first.
+    fn later_backups(&self) -> impl Iterator<Item = &'a BackupEntry> + use<'a> {
+        let at = self.plan.at;
+        self.entries
+            .iter()
+            .rev()
+            .take_while(move |entry| entry.ts > at)
+    }
+
     /// Returns the users and roles at the restored timestamp.
     fn restored_rules(&self) -> Result<AccessRules> {
         let row = self.system.records.get(keyspace::ACCESS_RULES);
@@ -27,13 +43,12 @@ impl RunningRestore<'_> {
         if self.state.cluster_id == self.state.target_id {
             return Ok(());
         }
-        let source = if self.system.descriptive.contains_key(USES_TLS) {
-            "the backup is of a cluster with TLS"
-        } else if !self.plan.last.has_descriptive_records()
-            && !self.restored_rules()?.users.is_empty()
-        {
-            "the backup has users"
-        } else {
+        let uses_tls = self.system.descriptive.contains_key(USES_TLS);
+        let mut source = reason_for_tls(self.plan.last, uses_tls, &self.restored_rules()?);
+        if source.is_none() {
+            source = self.later_reason_for_tls().await?;
+        }
+        let Some(source) = source else {
             return Ok(());
         };
 
@@ -52,6 +67,22 @@ impl RunningRestore<'_> {
         )))
     }
 
+    /// Returns why the newest readable backup needs TLS. An earlier state of the same data needs it too.
+    async fn later_reason_for_tls(&self) -> Result<Option<&'static str>> {
+        for entry in self.later_backups() {
+            let Ok(later) = self.read_access(entry).await? else {
+                continue;
+            };
+            let reason =
+                later.and_then(|later| reason_for_tls(later.backup, later.uses_tls, &later.rules));
+            // An interrupted backup may not have reached these records.
+            if reason.is_some() || entry.manifest().is_ok() {
+                return Ok(reason);
+            }
+        }
+        Ok(None)
+    }
+
     /// Removes the access that later backups have revoked from the restored users and roles. Fails if the newest of these
     /// backups can't be read, unless `skips_unreadable` is set.
     pub(super) async fn apply_later_revocations(&mut self, skips_unreadable: bool) -> Result<()> {
@@ -61,9 +92,8 @@ impl RunningRestore<'_> {
             return Ok(());
         }
 
-        let (at, entries) = (self.plan.at, self.entries);
-        for entry in entries.iter().rev().take_while(|entry| entry.ts > at) {
-            let (backup, later) = match self.read_rules(entry).await? {
+        for entry in self.later_backups() {
+            let later = match self.read_access(entry).await? {
                 Ok(Some(found)) => found,
                 Ok(None) => continue,
                 Err(_) if skips_unreadable => {
@@ -74,10 +104,10 @@ impl RunningRestore<'_> {
             };
 
             let before = rules.clone();
-            rules.apply_revocations(&later, &mut self.report.revoked);
+            rules.apply_revocations(&later.rules, &mut self.report.revoked);
             if rules != before {
                 // The record may now need the formats of that backup.
-                check_version(self.writer.client, backup).await?;
+                check_version(self.writer.client, later.backup).await?;
                 let row = plain_row(
                     keyspace::ACCESS_RULES.into(),
                     Some(codec::encode(&rules).into()),
@@ -89,12 +119,12 @@ impl RunningRestore<'_> {
         Ok(())
     }
 
-    /// Returns the users and roles in a backup. `None` if it is of another cluster, or has not copied them. The outer error
+    /// Returns the access in a backup. `None` if it is of another cluster, or has neither users nor TLS. The outer error
     /// is a failure of the storage, and the inner one a problem of this backup.
-    async fn read_rules<'e>(
+    async fn read_access<'e>(
         &self,
         entry: &'e BackupEntry,
-    ) -> Result<Result<Option<(&'e Manifest, AccessRules)>>> {
+    ) -> Result<Result<Option<RecordedAccess<'e>>>> {
         let backup = match (&entry.state, entry.manifest()) {
             (BackupState::Incomplete(Some(backup)), _) | (_, Ok(backup)) => backup,
             (_, Err(error)) => return Ok(Err(error)),
@@ -102,16 +132,40 @@ impl RunningRestore<'_> {
         if backup.cluster_id != self.state.cluster_id {
             return Ok(Ok(None));
         }
+        let mut users = None;
+        let mut uses_tls = false;
         for file in backup.files_of(Section::System) {
             let rows = match self.location.read_rows(&entry.id, file).await? {
                 Ok(rows) => rows,
                 Err(error) => return Ok(Err(error)),
             };
-            if let Some(row) = rows.iter().find(|row| row.key == keyspace::ACCESS_RULES) {
-                return Ok(decode_users(row.value.as_deref()).map(|rules| Some((backup, rules))));
-            }
+            uses_tls |= rows.iter().any(|row| row.key == USES_TLS);
+            users = users.or(rows
+                .into_iter()
+                .find(|row| row.key == keyspace::ACCESS_RULES));
         }
-        Ok(Ok(None))
+        if users.is_none() && !uses_tls {
+            return Ok(Ok(None));
+        }
+        let rules = decode_users(users.and_then(|row| row.value).as_deref());
+        Ok(rules.map(|rules| {
+            Some(RecordedAccess {
+                backup,
+                rules,
+                uses_tls,
+            })
+        }))
+    }
+}
+
+/// Returns why the data of a backup needs TLS, if it does.
+fn reason_for_tls(backup: &Manifest, uses_tls: bool, rules: &AccessRules) -> Option<&'static str> {
+    if uses_tls {
+        Some("the backups are of a cluster with TLS")
+    } else if !backup.has_descriptive_records() && !rules.users.is_empty() {
+        Some("the backups have users")
+    } else {
+        None
     }
 }
 

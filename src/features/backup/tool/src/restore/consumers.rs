@@ -59,8 +59,9 @@ impl RunningRestore<'_> {
             .collect();
 
         // A cluster that keeps its history is in use, and its own applications must be able to create consumers.
-        self.report.has_unknown_consumers = has_unknown && self.state.discards_history;
-        if self.report.has_unknown_consumers {
+        self.report.has_unknown_consumers = has_unknown;
+        self.report.refuses_missing_consumers = has_unknown && self.state.discards_history;
+        if self.report.refuses_missing_consumers {
             consumers.push(ConsumerRecord {
                 name: UNKNOWN_CONSUMERS.to_owned(),
                 ..ConsumerRecord::default()

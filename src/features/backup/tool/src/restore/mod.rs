@@ -101,6 +101,8 @@ pub struct RestoreReport {
     pub consumers: Vec<String>,
     /// Whether the backup doesn't record its consumers, so that each missing consumer must start with a scan or a reset.
     pub has_unknown_consumers: bool,
+    /// Whether the cluster enforces this. A cluster that was already in use doesn't.
+    pub refuses_missing_consumers: bool,
     /// How far the cluster's time was moved ahead, because it was behind the backups.
     pub advanced_ms: u64,
 }
@@ -359,9 +361,8 @@ impl RunningRestore<'_> {
 
         self.writer.discard_history(&self.state).await?;
         self.write_data(remaining, &mut report_file).await?;
-        if self.report.expired_keys.is_none() {
-            self.report.expired_keys = Some(self.count_expired_keys().await?);
-        }
+        // Further keys may have expired since a rehearsal.
+        self.report.expired_keys = Some(self.count_expired_keys().await?);
         self.report.may_lack_keys = self.may_lack_keys();
 
         // Discard the history again, because it now contains the partly restored states. This must precede the system
