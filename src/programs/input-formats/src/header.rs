@@ -31,6 +31,8 @@ pub struct Header {
 struct TitleContext {
     /// Whether the row contains the name of the key column.
     has_key: bool,
+    /// Whether the header has the key column only in another case, as a record often does.
+    is_inexact: bool,
     /// Whether no other row above the header has text.
     is_alone: bool,
     /// Whether an empty row directly precedes the header.
@@ -98,6 +100,9 @@ impl Header {
         // A comment or a label, such as `# Source: shop` or `Exported:,today`.
         if first.is_some_and(|first| first.starts_with("# ") || first.ends_with(':')) {
             return is_narrower || context.is_set_apart || !self.is_wide();
+        }
+        if context.is_inexact && (self.is_wide() || !header.is_wide()) {
+            return false;
         }
         if context.is_set_apart {
             return is_narrower || (context.is_alone && !self.is_wide());
@@ -275,6 +280,7 @@ fn check_titles(
     let is_title = |row: &&Header| {
         let context = TitleContext {
             has_key: !row.similar_columns(key).is_empty(),
+            is_inexact: !found.names.iter().any(|name| name.trim() == key.trim()),
             is_alone: above.len() == 1,
             is_set_apart: above.last().is_some_and(|last| last.end < header.start),
             has_records,

@@ -39,7 +39,10 @@ impl RunCopier {
         let continues_copy = progress.is_held && self.mode.copies();
         let mut has_forked = false;
         let mut lacks_run = false;
-        known.warnings.clear();
+        // The visit that continues a copy doesn't find the warnings of its finished runs again.
+        if !continues_copy {
+            known.warnings.clear();
+        }
         for run_id in known.unfinished_runs("", "") {
             if continues_copy && run_id == progress.run_id {
                 continue;
@@ -82,7 +85,8 @@ impl RunCopier {
                 (None, None) if has_forked => {}
                 (None, None) if self.has_moved_schedule(&original).await? => {
                     if progress.run_id.is_empty() {
-                        let warning = "it is not copied, because its schedule has moved to kvorum";
+                        let warning = "it is not copied, because its schedule has moved to kvorum. If a trigger or a \
+                                       backfill has started it, repeat that in kvorum";
                         known.warnings.push(warning.to_owned());
                     }
                     has_forked = true;

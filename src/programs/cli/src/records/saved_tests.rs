@@ -161,6 +161,9 @@ fn a_record_never_becomes_the_header() {
         "code,note\nAL,\"see\n\nid,a,b\n1,2,3\n\"\n",
         "id,name,\nid,Indonesia,x\nfr,France,y\n",
         "id,\nID,Idaho\nIL,Illinois\n",
+        "code,name\nAL,Alabama\nHI,Hawaii\n\nID,Idaho,x\nIL,Illinois,y\n",
+        "code,name\nID,Idaho,x\nIL,Illinois,y\n",
+        "code\n\nID\nIL\n",
     ] {
         let found = read("a.csv --key id", text);
         assert!(
