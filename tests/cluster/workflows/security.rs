@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use kvorum::client::WorkflowAction;
+use kvorum_temporal_server::api::enums::QueryResultType;
+use kvorum_temporal_server::api::query::WorkflowQuery;
 use kvorum_temporal_server::api::{operator, service as rpc};
 use kvorum_temporal_server::{METHODS, NamespaceAccess};
+use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_tls::Connector;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Value};
@@ -316,4 +319,42 @@ async fn the_http_api_checks_permissions_and_limits() {
             response.text().await
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn a_token_that_names_another_workflow_does_not_answer_a_query() {
+    let cluster = start().await;
+    let owner = connect(&cluster, Some(("owner", "write namespace default"))).await;
+    owner.start("queried").await;
+    owner.run_task(super::activity()).await;
+    let query = rpc::QueryWorkflowRequest {
+        namespace: "default".into(),
+        execution: kvorum_temporal_server::api::execution("queried", ""),
+        query: Some(WorkflowQuery {
+            query_type: "state".into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let worker = async {
+        let task = owner.workflow_task().await;
+        let token = WorkerToken::decode(&task.task_token, "default").expect("a token");
+        let answer = async |token: &WorkerToken| {
+            let request = rpc::RespondQueryTaskCompletedRequest {
+                task_token: token.encode(),
+                completed_type: QueryResultType::Answered.into(),
+                ..Default::default()
+            };
+            let answered = owner.call::<()>("RespondQueryTaskCompleted", request).await;
+            answered.map_err(|status| status.code())
+        };
+        // The permission is checked for the workflow in the token.
+        let mut edited = token.clone();
+        edited.workflow.id = "other".into();
+        assert_eq!(answer(&edited).await, Err(Code::NotFound));
+        assert_eq!(answer(&token).await, Ok(()));
+    };
+    let (answered, ()) = tokio::join!(owner.call::<()>("QueryWorkflow", query), worker);
+    answered.expect("answered");
 }

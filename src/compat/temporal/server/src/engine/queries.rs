@@ -13,6 +13,8 @@
 
 use std::time::Duration;
 
+use std::collections::hash_map::Entry;
+
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -101,6 +103,7 @@ impl WorkflowEngine {
         self.queries.lock().insert(
             id,
             WaitingQuery {
+                workflow: name.clone(),
                 run_id: run.run.id.clone(),
                 query,
                 task: task.clone(),
@@ -291,14 +294,17 @@ impl WorkflowEngine {
         Ok(Some(DispatchedTask::Workflow(Box::new(Proto(task)))))
     }
 
+    /// Passes an answer to the caller of a query. The worker has chosen both `name` and `id` through its token, and was
+    /// authorised only for `name`.
     pub(super) fn answer_query(
         &self,
+        name: &ObjectName,
         id: u128,
         answer: RespondQueryTaskCompletedRequest,
     ) -> ApiResult<()> {
-        let pending = self.queries.lock().remove(&id);
-        if let Some(pending) = pending
-            && pending.answer.send(answer).is_ok()
+        if let Entry::Occupied(pending) = self.queries.lock().entry(id)
+            && pending.get().workflow == *name
+            && pending.remove().answer.send(answer).is_ok()
         {
             return Ok(());
         }

@@ -268,7 +268,7 @@ impl WorkflowEngine {
                 self.serve_change(name, "", |run| run.report_task_failure(&token, &request))
                     .await
             }
-            WorkflowCall::AnswerQuery(id, answer) => encode(self.answer_query(id, answer.0)),
+            WorkflowCall::AnswerQuery(id, answer) => encode(self.answer_query(name, id, answer.0)),
             WorkflowCall::ReportActivity(token, identity, report) => {
                 self.serve_change(name, &token.run_id, |run| {
                     run.report_activity(&token, &identity, report.clone())

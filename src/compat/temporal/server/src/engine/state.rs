@@ -110,6 +110,7 @@ impl WorkflowMemory {
 
 /// A client's query of a workflow's state, which waits for a worker's answer. Its task exists only in memory.
 pub struct WaitingQuery {
+    pub workflow: ObjectName,
     pub run_id: String,
     pub query: WorkflowQuery,
     pub task: ReadyTask,
