@@ -1,5 +1,6 @@
 //! Tests of clusters with TLS: certificates, users, permissions, quotas and the audit log.
 
+mod batches;
 mod boundaries;
 mod certificates;
 mod console;

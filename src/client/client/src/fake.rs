@@ -275,6 +275,11 @@ impl FakeState {
             ValidatedRequest::ChangesPage(_) | ValidatedRequest::Consumer(_) => {
                 return Err(Error::invalid("the fake cluster has no changelog"));
             }
+            ValidatedRequest::Lock { request, .. }
+                if request.action() == v1::lock_request::Action::Renew =>
+            {
+                Reply::Lock(v1::LockReply::default())
+            }
             ValidatedRequest::Feature(_)
             | ValidatedRequest::Backup(_)
             | ValidatedRequest::Lock { .. } => {

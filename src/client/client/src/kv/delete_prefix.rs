@@ -44,10 +44,12 @@ impl Client {
     /// ```
     ///
     /// # Errors
+    /// `Denied` unless the user may write all possible keys with the prefix. Nothing was deleted.
+    ///
     /// The errors of [`scan`](Self::scan) and [`batch`](Self::batch). The client's deadline applies to each
     /// read and each batch, but not to the whole call.
     ///
-    /// After an error, some of the keys may have been deleted. The error message contains the number of keys
+    /// After such an error, some of the keys may have been deleted. The error message contains the number of keys
     /// that are known to be deleted. Call this again to delete the rest.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Written<u64>> {
         validate::bound("prefix", prefix.as_ref())?;
@@ -95,8 +97,9 @@ impl Client {
         deleted: &mut u64,
         progress: &mut impl FnMut(u64),
     ) -> Result<Timestamp> {
-        // Only validates the bounds.
-        options.key_range()?;
+        if let Some(range) = options.key_range()? {
+            self.connection.check_writable(&range).await?;
+        }
         let mut options = options
             .keys_only()
             .limit_rows(DELETE_PAGE_KEYS)

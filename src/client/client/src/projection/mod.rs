@@ -118,11 +118,14 @@ pub trait Projection: Send + Sync + 'static {
 ///
 /// # Errors
 ///
-/// The errors of reads and writes in a transaction.
+/// `Denied` unless the user may write all possible keys with the prefix, and the errors of reads and writes in a transaction.
 pub async fn clear_prefix(txn: &Txn, prefix: impl AsRef<[u8]>) -> Result<bool> {
     let options = ScanOptions::prefix(prefix)
         .keys_only()
         .limit_rows(tuning::CLEAR_PAGE_KEYS);
+    if let Some(range) = options.key_range()? {
+        txn.check_writable(&range).await?;
+    }
     let rows = txn.scan(options).collect_rows().await?;
     rows.iter().try_for_each(|row| txn.delete(&row.key))?;
     Ok(rows.len() as u64 == tuning::CLEAR_PAGE_KEYS)

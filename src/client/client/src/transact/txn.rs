@@ -401,6 +401,16 @@ impl Txn {
         self.inner.buffer.lock().check_commit()
     }
 
+    /// Fails with `Denied` unless the user may write all possible keys of a range.
+    pub(crate) async fn check_writable(&self, range: &KeyRange) -> Result<()> {
+        self.inner
+            .reader
+            .client
+            .connection
+            .check_writable(range)
+            .await
+    }
+
     /// Returns the first key in `range` that the transaction writes, or else the first that it deletes with a range.
     pub(crate) fn first_write_in(&self, range: &KeyRange) -> Option<Bytes> {
         let buffer = self.inner.buffer.lock();

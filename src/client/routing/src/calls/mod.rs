@@ -10,6 +10,7 @@ pub mod index;
 pub mod index_pacer;
 mod lease;
 pub mod locks;
+mod permissions;
 pub mod protection;
 pub mod query;
 pub mod reads;

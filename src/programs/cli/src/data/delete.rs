@@ -21,7 +21,7 @@ Examples:
 
 Deleting a prefix is not atomic: readers see some of the keys deleted before others. All keys that exist \
 when you confirm are deleted. Keys that are created later are kept. After an error, repeat the command to \
-delete the rest.
+delete the rest. Unless you may write all possible keys with the prefix, nothing is deleted.
 
 Exit code 1: no key was deleted, because none existed or you did not confirm.";
 

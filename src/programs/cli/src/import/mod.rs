@@ -16,6 +16,7 @@
 mod batcher;
 #[cfg(feature = "etcd")]
 mod etcd;
+mod permissions;
 mod sources;
 mod window;
 
@@ -126,6 +127,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     // Open the file first, so that its errors are reported even if the cluster is unreachable.
     let records = RecordReader::open(&args.source, context.hex)?;
     let client = context.client().await?;
+    permissions::check(&client, &args, context.hex).await?;
 
     let started = Instant::now();
     let (lines, reader) = read_on_thread(records);

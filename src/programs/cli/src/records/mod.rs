@@ -158,8 +158,7 @@ impl RecordReader {
         Self::with_notes(file, args, hex, output::note)
     }
 
-    /// Reads records from `reader` instead of opening the file in `args`.
-    #[cfg(test)]
+    /// Reads records from `reader` instead of opening the file in `args`, and prints no notes.
     pub fn new(reader: Box<dyn Read + Send>, args: &SourceArgs, hex: bool) -> Result<Self> {
         Self::with_notes(reader, args, hex, drop)
     }

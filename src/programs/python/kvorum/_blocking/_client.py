@@ -341,6 +341,7 @@ class Client:
         that are created after the call began are kept. `Txn.delete_prefix` deletes keys atomically.
 
         Raises:
+            DeniedError: The user may not write all possible keys with the prefix. Nothing was deleted.
             Error: As for `scan` and `delete`. Some keys may have been deleted: repeat the call to delete the rest.
         """
         packed, start, end = _convert.key_range(prefix)

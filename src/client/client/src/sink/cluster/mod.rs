@@ -249,6 +249,10 @@ impl Target for ClusterTarget {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let checked = self.begin_batch(batch).await?;
+        for range in &checked.ranges {
+            let connection = &checked.client.connection;
+            connection.check_writable(range).await.map_err(of_target)?;
+        }
         let mut foreign = batch.foreign_rows();
         checked.find_foreign_rows(&mut foreign).await?;
         foreign.finish()?;
