@@ -127,17 +127,23 @@ async fn a_tenant_sees_and_cancels_only_the_locks_of_its_prefix() {
     let id = &locks[0]["transaction"];
     for (field, expected) in [
         ("state", json!(["held", "waiting"])),
-        ("label", json!([HOLDER, WAITER])),
-        ("user", json!(["root", "root"])),
+        ("label", json!([null, null])),
+        ("user", json!([null, null])),
+        ("client", json!([null, null])),
         ("blocked_by", json!([null, id])),
         ("can_cancel", json!([true, false])),
     ] {
         assert_eq!(column(&locks, field), expected, "{locks}");
     }
-    assert!(
-        locks[0]["client"].is_string() && locks[0]["age_ms"].as_u64() > Some(0),
-        "{locks}"
-    );
+    assert!(locks[0]["age_ms"].as_u64() > Some(0), "{locks}");
+
+    // Only administrators see who has sent the transactions of other users.
+    cluster.create_user("operator", "admin cluster");
+    let operator = cluster.token("operator", "1h");
+    let (_, all) = send(&operator, "locks?prefix=order/", None).await;
+    assert_eq!(column(&all["locks"], "label"), json!([HOLDER, WAITER]));
+    assert_eq!(column(&all["locks"], "user"), json!(["root", "root"]));
+    assert!(all["locks"][0]["client"].is_string(), "{all}");
     eventually("the wait counts as a conflict", async || {
         let (_, hot) = send(&shop, "hot_keys", None).await;
         let keys = column(&hot["conflicts"], "key");

@@ -201,6 +201,30 @@ async fn a_unique_index_refuses_duplicates_right_after_a_recovery() {
         .expect("written");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --all"]
+async fn a_position_in_the_commit_order_continues_after_a_recovery() -> kvorum::Result<()> {
+    let mut cluster = Cluster::start(1, 1).await;
+    let trail = || IndexSpec::new("trail", IndexKind::Value).on("commit-ts");
+    let client = cluster.client().await;
+    client.indexes().ensure(trail()).await?;
+    client.put("old", "{}").await?;
+    let position = client.query("trail").page().await?.position;
+
+    let client = recover_single_node(&mut cluster).await;
+    client.indexes().ensure(trail()).await?;
+    client.put("new", "{}").await?;
+    let query = client.query("trail").after(position.expect("a position"));
+    let keys = query
+        .page()
+        .await?
+        .items
+        .into_iter()
+        .filter_map(|item| item.key);
+    assert_eq!(Vec::from_iter(keys), ["new"]);
+    Ok(())
+}
+
 /// Stops the only node, recovers a cluster from its directory, and starts it.
 async fn recover_single_node(cluster: &mut Cluster) -> Client {
     cluster.terminate(0).await;

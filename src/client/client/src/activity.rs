@@ -23,7 +23,7 @@ kvorum_types::named_enum! {
     }
 }
 
-/// A lock, or a wait for one.
+/// A lock, or a wait for one. Only administrators see the `user`, `client` and `label` of other users' transactions.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct LockInfo {

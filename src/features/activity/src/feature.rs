@@ -14,6 +14,7 @@ use kvorum_gateway::GrpcMethod;
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::feature::ACTIVITY;
 use kvorum_protocol::v1::activity_request::What;
+use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::CallHandlers;
@@ -91,6 +92,17 @@ impl Feature for ActivityFeature {
             }
             Ok(reply.encode_to_vec().into())
         })
+    }
+
+    fn filter_reply(&self, check: RequestAuthorizer<'_>, reply: &mut Reply) {
+        let Reply::Feature(body) = reply else { return };
+        let mut decoded = v1::ActivityReply::decode(body.clone()).expect("`call` has encoded it");
+        if let Some(listed) = &mut decoded.locks {
+            for lock in &mut listed.locks {
+                locks::restrict(check, lock);
+            }
+            *body = decoded.encode_to_vec().into();
+        }
     }
 }
 

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 use crate::nodes::{ActivityNode, NodeReplies, key_range};
+use kvorum_access::AccessLevel;
+use kvorum_permissions::RequestAuthorizer;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::v1::activity_request::What;
 use kvorum_protocol::v1::lock_info::State;
@@ -40,8 +42,7 @@ pub async fn cancel(
             return Ok(listed);
         }
         let is_allowed = |lock: &v1::LockInfo| {
-            let single = || KeyRange::single(lock.key.clone());
-            let keys = lock.range.clone().map_or_else(single, key_range);
+            let keys = locked_keys(lock);
             allowed.iter().any(|range| range.covers(&keys))
         };
         if listed.more || !listed.locks.iter().all(is_allowed) {
@@ -53,6 +54,32 @@ pub async fn cancel(
     }
     let cancel = What::Cancel(id.to_string());
     Ok(combine(node.ask_all(allowed, cancel, deadline).await))
+}
+
+/// Removes what a user may not see of a lock.
+pub fn restrict(check: RequestAuthorizer<'_>, lock: &mut v1::LockInfo) {
+    if let Some(txn) = &mut lock.transaction
+        && !check.may_see_sender(&txn.user)
+    {
+        *txn = v1::TransactionInfo {
+            id: std::mem::take(&mut txn.id),
+            ..v1::TransactionInfo::default()
+        };
+    }
+    // A user with a write-only grant can cancel the locks of keys that it may not read.
+    if !check
+        .user
+        .permissions
+        .allows_range(AccessLevel::Read, &locked_keys(lock))
+    {
+        lock.key.clear();
+        lock.range = None;
+    }
+}
+
+fn locked_keys(lock: &v1::LockInfo) -> KeyRange {
+    let single = || KeyRange::single(lock.key.clone());
+    lock.range.clone().map_or_else(single, key_range)
 }
 
 fn combine(

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::timers::add_attachments;
-use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_definitions::lease_keys;
 use kvorum_gateway::check_attachment;
 use kvorum_permissions::RequestAuthorizer;
@@ -194,7 +194,8 @@ impl Feature for LeaseFeature {
         })
     }
 
-    fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
+    fn filter_reply(&self, check: RequestAuthorizer<'_>, reply: &mut Reply) {
+        let permissions = &check.user.permissions;
         let Reply::Lease(reply) = reply else { return };
         for lease in &mut reply.leases {
             lease

@@ -52,6 +52,12 @@ impl RequestAuthorizer<'_> {
         }
     }
 
+    /// Returns whether the user may see the name, the address and the label with which `sender` has sent a request. A
+    /// permission for the request's keys is not enough, because several tenants can share a key.
+    pub fn may_see_sender(self, sender: &str) -> bool {
+        self.user.permissions.is_unrestricted() || self.user.name == sender
+    }
+
     /// Fails unless `is_allowed`. `what` describes the object of the request for the error.
     fn require(
         self,

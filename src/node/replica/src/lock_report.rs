@@ -14,7 +14,9 @@ use tokio::time::Instant;
 use crate::clocks::now_unix_ms;
 use crate::replica::Replica;
 use crate::wait_times::WaitTimes;
-use kvorum_types::{KeyRange, PublicTxnId, Result, Timestamp, limits};
+use kvorum_types::{
+    Error, ErrorKind, KeyRange, Lock, Operation, PublicTxnId, Result, Timestamp, limits,
+};
 
 /// The sender of a request, as far as this node knows it.
 #[derive(Clone, Default, Debug)]
@@ -57,6 +59,32 @@ impl fmt::Display for LockOwner {
         }
         Ok(())
     }
+}
+
+/// Returns the error for a command that has waited in vain for the lock of a prepared transaction.
+pub(crate) fn locked_too_long(operation: &Operation, lock: &Lock) -> Error {
+    // The key of a lock can be the start of a range, which the sender of the command may have no permission to read.
+    let keys = operation.keys();
+    let own_key = match keys[..] {
+        [only] => Some(only),
+        _ => keys.into_iter().find(|key| **key == lock.key),
+    };
+    let what = match own_key {
+        Some(key) => format!(
+            "key {}",
+            kvorum_types::printable(key.get(1..).unwrap_or_default())
+        ),
+        None => "a key of the request".to_owned(),
+    };
+    Error::new(
+        ErrorKind::Conflict,
+        format!(
+            "{what} was locked by another transaction (since {}) for too long: the commit of {} is unfinished. Nothing \
+             was done: retry",
+            lock.prepare_ts,
+            LockOwner::unknown(lock.txn.unique)
+        ),
+    )
 }
 
 /// A lock that is in the way of a request.
@@ -175,5 +203,54 @@ impl Replica {
             age: Duration::from_millis(now_unix_ms().saturating_sub(lock.prepare_ts.unix_ms())),
         });
         Ok(listed.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::codec::keyspace::user_key;
+    use kvorum_types::{BatchStep, TxnId};
+
+    #[test]
+    fn the_error_of_a_blocked_command_names_only_its_own_keys() {
+        let message = |operation: &Operation, locked: &[u8]| {
+            let lock = Lock {
+                key: user_key(locked),
+                txn: TxnId {
+                    seen_ts: Timestamp(1),
+                    unique: 7,
+                },
+                primary: user_key(b"secret/primary"),
+                prepare_ts: Timestamp(2),
+            };
+            locked_too_long(operation, &lock).message
+        };
+        let single = Operation::Delete {
+            key: user_key(b"shop/1"),
+        };
+        let batch = Operation::Batch {
+            conditions: Vec::new(),
+            then: [b"shop/1", b"shop/2"]
+                .map(|key| BatchStep::Get { key: user_key(key) })
+                .into(),
+            otherwise: Vec::new(),
+        };
+        for (message, start) in [
+            (
+                message(&single, b"secret/start"),
+                r#"key "shop/1" was locked"#,
+            ),
+            (message(&batch, b"shop/2"), r#"key "shop/2" was locked"#),
+            (
+                message(&batch, b"secret/start"),
+                "a key of the request was locked",
+            ),
+        ] {
+            assert!(
+                message.starts_with(start) && !message.contains("secret"),
+                "{message}"
+            );
+        }
     }
 }

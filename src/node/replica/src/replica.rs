@@ -30,7 +30,7 @@ use crate::blocking_reads::ReadLimits;
 use crate::blocking_reads::key_reads::KeyReads;
 use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use crate::key_sampler::KeySampler;
-use crate::lock_report::{LockOwner, WaitingCommands};
+use crate::lock_report::{WaitingCommands, locked_too_long};
 use crate::lock_waits::{BlockingLock, LockDeadlines, halfway_to};
 use crate::read_index::ReadIndexClient;
 use crate::round_trips::RoundTrips;
@@ -154,16 +154,7 @@ impl Replica {
             .execute_unlocked(id, operation, None, deadlines)
             .await?
         {
-            Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
-                ErrorKind::Conflict,
-                format!(
-                    "key {} was locked by another transaction (since {}) for too long: the commit of {} is unfinished. \
-                     Nothing was done: retry",
-                    kvorum_types::printable(lock.key.get(1..).unwrap_or_default()),
-                    lock.prepare_ts,
-                    LockOwner::unknown(lock.txn.unique)
-                ),
-            )),
+            Outcome::Refused(Refusal::Locked(lock)) => Err(locked_too_long(operation, &lock)),
             outcome => Ok(outcome),
         }
     }

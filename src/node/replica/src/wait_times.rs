@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::lock_report::{Obstacle, Requester};
+use crate::lock_report::{LockOwner, Obstacle, Requester};
 
 kvorum_types::named_enum! {
     /// The names appear in the log of slow requests.
@@ -58,6 +58,12 @@ impl WaitTimes {
 
     pub fn note_obstacle(&self, obstacle: Obstacle, series: Option<Range<Duration>>) {
         *self.0.lock_wait.lock() = Some(Box::new(LockWait { obstacle, series }));
+    }
+
+    /// Returns the holder of the last lock for which the request has waited.
+    pub fn lock_holder(&self) -> Option<LockOwner> {
+        let wait = self.0.lock_wait.lock();
+        wait.as_ref().map(|wait| wait.obstacle.holder.clone())
     }
 
     pub fn take_lock_wait(&self) -> Option<Box<LockWait>> {

@@ -30,6 +30,7 @@ use kvorum_protocol::trace::{self, TRACE_TARGET};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};
+use kvorum_replica::lock_report::Requester;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -203,9 +204,15 @@ impl RequestAdmission {
 
         // Remove what the user may not see.
         let mut reply = result.map_err(filter)?;
-        kvorum_permissions::filter_reply(RequestAuthorizer { user: &user }, is_list, &mut reply);
+        let check = RequestAuthorizer { user: &user };
+        kvorum_permissions::filter_reply(check, is_list, &mut reply);
+        if let Reply::Lock(lock) = &mut reply
+            && !lock.holder.is_empty()
+        {
+            lock.holder = visible_holder(check);
+        }
         if let Some(feature) = feature {
-            feature.filter_reply(&user.permissions, &mut reply);
+            feature.filter_reply(check, &mut reply);
         }
         Ok(reply)
     }
@@ -344,6 +351,17 @@ fn counted_class(
         }
         _ => Some(class),
     }
+}
+
+/// Describes the holder of the lock for which the current request has waited, as far as the user may see it.
+fn visible_holder(check: RequestAuthorizer<'_>) -> String {
+    let Some(mut holder) = WaitTimes::current().lock_holder() else {
+        return String::new();
+    };
+    if !check.may_see_sender(holder.requester.user.as_deref().unwrap_or_default()) {
+        holder.requester = Requester::default();
+    }
+    holder.to_string()
 }
 
 /// Removes the range from the denial of a delegated request. The forwarding node has cut it at the boundaries of shards.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::in_flight::InFlightRequests;
-use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::Client;
 use kvorum_context::config::NodeConfig;
 use kvorum_context::internal_client::InternalClient;
@@ -111,7 +111,7 @@ pub trait Feature: Send + Sync + 'static {
     }
 
     /// Removes the parts of a reply that the user may not read.
-    fn filter_reply(&self, _permissions: &Permissions, _reply: &mut Reply) {}
+    fn filter_reply(&self, _check: RequestAuthorizer<'_>, _reply: &mut Reply) {}
 
     /// Checks the permissions for the feature's operations in a commit. Also called if the commit has a put with a lease.
     fn authorize_commit<'a>(

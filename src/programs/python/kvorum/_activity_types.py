@@ -15,7 +15,7 @@ class KeyRange:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """A lock, or a wait for one."""
+    """A lock, or a wait for one. Only administrators see the `user`, `client` and `label` of other users."""
 
     state: Literal["held", "waiting", "committing"]
     """For a transaction that is `committing` over several shards, only its first key in each shard is listed."""

@@ -1,14 +1,15 @@
 //! The keys of query indexes. Each version of an index is a dataset in the derived keyspace.
 //!
 //! ```text
-//! 00 "index/" NAME                an entry of the catalogue
-//! 02 INDEX-ID VERSION KIND ...    a row of an index
+//! 00 "feature/index/successor/" INDEX-ID    the index that has replaced this one in a restore
+//! 00 "index/" NAME                          an entry of the catalogue
+//! 02 INDEX-ID VERSION KIND ...              a row of an index
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use kvorum_types::KeyRange;
-use kvorum_types::codec::keyspace::{CHECKPOINTED_KIND, DERIVED};
+use kvorum_types::codec::keyspace::{CHECKPOINTED_KIND, DERIVED, feature_key};
 
 const INDEXES: &[u8] = b"\x00index/";
 
@@ -64,6 +65,18 @@ pub fn index_record(name: &str) -> Bytes {
 /// Returns the range of the catalogue of indexes.
 pub fn index_records() -> KeyRange {
     KeyRange::prefix(INDEXES)
+}
+
+/// Returns the key under which a restore stores the id of the index that it has created in place of the index `id`.
+pub fn successor_record(id: u64) -> Bytes {
+    [&successor_records().start[..], &id.to_be_bytes()]
+        .concat()
+        .into()
+}
+
+/// Returns the range of all [`successor_record`]s. Backups contain it.
+pub fn successor_records() -> KeyRange {
+    KeyRange::prefix(feature_key("index", b"successor/"))
 }
 
 #[cfg(test)]

@@ -71,6 +71,7 @@ pub use items::{EntryItem, GroupItem, ResultItem};
 pub use kvorum_definitions::index::*;
 pub use lists::ScannedRows;
 pub use plan::{QueryPlan, plan};
+pub use position::{PositionOrigin, position_with_origin};
 pub use projection::ProjectionBatch;
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{IndexReader, ScanAction};

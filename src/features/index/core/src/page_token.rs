@@ -72,7 +72,7 @@ impl PageToken {
                 token.len()
             )));
         }
-        if super::position::contents(token).is_some() {
+        if super::position::Position::decode(token).is_some() {
             return Err(Error::invalid(
                 "the page token is a position in the commit order: pass it as `after` instead",
             ));

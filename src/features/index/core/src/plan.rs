@@ -30,6 +30,7 @@ use super::items::{EntryItem, named_fields};
 use super::layout;
 use super::lists;
 use super::page_token::{PageToken, query_digest};
+use super::position::PositionOrigin;
 use super::query::{OrderBy, check_page_limit};
 use super::ranges::{self, required_conditions};
 use super::row::UserRow;
@@ -71,6 +72,7 @@ pub struct QueryPlan {
     pub(super) resumed_at: Option<Bytes>,
     /// The [position](super::position) after which the first page begins.
     pub(super) after: Option<Bytes>,
+    pub(super) position_origin: Option<PositionOrigin>,
     pub(super) with_rows: bool,
     /// Whether rows with unsuitable values may be missing from the results, or lack these values.
     allows_incomplete: bool,
@@ -152,6 +154,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         snapshot: None,
         resumed_at: None,
         after: query.after.clone(),
+        position_origin: None,
         with_rows: query.with_rows,
         allows_incomplete: false,
     };

@@ -9,37 +9,138 @@
 //! ```
 //!
 //! Users store positions. They contain neither a read timestamp nor the index's version, so they never expire, and survive
-//! a rebuild.
+//! a rebuild that keeps the rows and their order.
 //!
 //! | bytes | contents |
 //! | --- | --- |
-//! | 1 | version of the format, currently 1. The position before all entries has only this byte, and no checksum |
+//! | 1 | the format: 1 or 2. The position before all entries is only the byte 1, and is valid in every index |
+//! | 16, 8 | in format 2: the ids of the cluster and of the index |
+//! | 8 | in format 2: the digest of those parts of the definition that select and order the rows |
 //! | 2 | the length of the fixed fields in the key |
 //! | rest | the key of the last entry that was read, without the index's header |
 //! | 4 | checksum of all bytes before it |
+//!
+//! A reader produces format 1, and [`position_with_origin`] converts it. Cluster version 4 returns format 1 to users, and
+//! every index accepts it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::layout::RowKey;
-use super::{FieldSource, QueryPlan, SortOrder};
-use kvorum_types::{Direction, Error, Result, key_after};
+use super::{Datum, FieldSource, IndexDefinition, MissingFieldPolicy, QueryPlan, SortOrder};
+use kvorum_types::codec::ordered;
+use kvorum_types::{ClusterId, Direction, Error, Result, Timestamp, key_after};
 
-const FORMAT: u8 = 1;
+const WITHOUT_ORIGIN: u8 = 1;
+const WITH_ORIGIN: u8 = 2;
 /// The position before all entries.
-pub(super) const START: Bytes = Bytes::from_static(&[FORMAT]);
+pub(super) const START: Bytes = Bytes::from_static(&[WITHOUT_ORIGIN]);
+
+/// The index that has returned a position. The caller of [`plan`](super::plan) must check that it has the same history as
+/// the queried index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PositionOrigin {
+    /// The cluster of the index.
+    pub cluster: ClusterId,
+    /// The id of the index.
+    pub index_id: u64,
+    /// The commit timestamp of the last row that was read.
+    pub commit_ts: Timestamp,
+}
+
+/// The parts of a position other than [`START`].
+pub(super) struct Position<'p> {
+    /// The cluster, the id of the index, and its [`order_digest`].
+    index: Option<(ClusterId, u64, u64)>,
+    fixed_bytes: u16,
+    key: &'p [u8],
+}
+
+impl<'p> Position<'p> {
+    /// Returns `None` if this is not a complete position.
+    pub(super) fn decode(position: &'p [u8]) -> Option<Self> {
+        let (mut body, stored) = position.split_last_chunk()?;
+        if *stored != checksum(body) {
+            return None;
+        }
+        let index = match body.try_get_u8().ok()? {
+            WITHOUT_ORIGIN => None,
+            WITH_ORIGIN => Some((
+                ClusterId(body.try_get_u128().ok()?),
+                body.try_get_u64().ok()?,
+                body.try_get_u64().ok()?,
+            )),
+            _ => return None,
+        };
+        let fixed_bytes = body.try_get_u16().ok()?;
+        Some(Self {
+            index,
+            fixed_bytes,
+            key: body,
+        })
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut position = BytesMut::new();
+        match self.index {
+            None => position.put_u8(WITHOUT_ORIGIN),
+            Some((cluster, index_id, digest)) => {
+                position.put_u8(WITH_ORIGIN);
+                position.put_u128(cluster.0);
+                position.put_u64(index_id);
+                position.put_u64(digest);
+            }
+        }
+        position.put_u16(self.fixed_bytes);
+        position.put_slice(self.key);
+        position.put_slice(&checksum(&position));
+        position.freeze()
+    }
+
+    fn commit_ts(&self) -> Option<Timestamp> {
+        let mut rest = self.key.get(self.fixed_bytes.into()..)?;
+        match Datum::take(SortOrder::Asc, &mut rest)? {
+            Datum::Number(number) => number.to_string().parse().ok().map(Timestamp),
+            _ => None,
+        }
+    }
+}
 
 fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_be_bytes()
 }
 
-/// Returns the bytes between the format and the checksum, or `None` if this is not a complete position.
-pub(super) fn contents(position: &[u8]) -> Option<&[u8]> {
-    let (body, stored) = position.split_last_chunk()?;
-    if *stored != checksum(body) {
-        return None;
+/// Returns the digest of what determines the entries of an index and their order. Stored positions contain it, so it must
+/// never change for an existing definition.
+fn order_digest(definition: &IndexDefinition) -> u64 {
+    let spec = definition.spec();
+    let mut parts = BytesMut::new();
+    ordered::put_bytes(&mut parts, &spec.prefix);
+    ordered::put_bytes(&mut parts, spec.filter.as_bytes());
+    parts.put_u8(spec.prefix_is_tuple.into());
+    parts.put_u8((spec.missing == MissingFieldPolicy::Skip).into());
+    for field in &spec.on {
+        let datum_type = field.datum_type.map_or("", |datum_type| datum_type.name());
+        ordered::put_bytes(&mut parts, field.source.to_string().as_bytes());
+        ordered::put_bytes(&mut parts, datum_type.as_bytes());
+        parts.put_u8((field.order == SortOrder::Desc).into());
+        parts.put_u8(field.ignores_case.into());
     }
-    body.strip_prefix(&START[..])
+    xxh3_64(&parts)
+}
+
+/// Returns a [reader's position](super::IndexReader::position) in the format that names its cluster and its index.
+pub fn position_with_origin(
+    position: &Bytes,
+    cluster: ClusterId,
+    definition: &IndexDefinition,
+) -> Bytes {
+    let Some(parts) = Position::decode(position) else {
+        // The position before all entries.
+        return position.clone();
+    };
+    let index = Some((cluster, definition.id(), order_digest(definition)));
+    Position { index, ..parts }.encode()
 }
 
 impl QueryPlan {
@@ -57,11 +158,17 @@ impl QueryPlan {
     /// Returns the position after an entry, if the results are in commit order.
     pub(super) fn position_after(&self, key: &[u8], row: &RowKey) -> Option<Bytes> {
         let fixed_bytes = row.ends[self.commit_order_column()?] - self.header.len();
-        let mut position = BytesMut::from(&START[..]);
-        position.put_u16(u16::try_from(fixed_bytes).expect("index keys are shorter"));
-        position.put_slice(&key[self.header.len()..]);
-        position.put_slice(&checksum(&position));
-        Some(position.freeze())
+        let position = Position {
+            index: None,
+            fixed_bytes: u16::try_from(fixed_bytes).expect("index keys are shorter"),
+            key: &key[self.header.len()..],
+        };
+        Some(position.encode())
+    }
+
+    /// Returns the origin of the position after which the query continues, if the position names it.
+    pub fn position_origin(&self) -> Option<PositionOrigin> {
+        self.position_origin
     }
 
     /// Restricts the plan to the entries after a position.
@@ -82,11 +189,26 @@ impl QueryPlan {
                 "the position is malformed, or comes from a query with other values for the fields before commit-ts",
             )
         };
-        let mut rest = contents(position).ok_or_else(foreign)?;
-        let fixed_bytes = usize::from(rest.try_get_u16().map_err(|_| foreign())?);
-        let key = [&self.header[..], rest].concat();
+        let position = Position::decode(position).ok_or_else(foreign)?;
+        if let Some((cluster, index_id, digest)) = position.index {
+            if digest != order_digest(&self.definition) {
+                return Err(Error::invalid(format!(
+                    "the position belongs to another index than {}, or to a version with other rows or another order: \
+                     repeat the query without a position, and skip the rows that you have read with a filter on the \
+                     commit timestamp",
+                    self.definition.name()
+                )));
+            }
+            self.position_origin = Some(PositionOrigin {
+                cluster,
+                index_id,
+                commit_ts: position.commit_ts().ok_or_else(foreign)?,
+            });
+        }
+
+        let key = [&self.header[..], position.key].concat();
         let fixed = key
-            .get(..self.header.len() + fixed_bytes)
+            .get(..self.header.len() + usize::from(position.fixed_bytes))
             .ok_or_else(foreign)?;
         if !self
             .ranges

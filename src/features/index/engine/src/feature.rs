@@ -20,7 +20,7 @@ use crate::store::IndexStore;
 use crate::tuning::LETTERS_IN_PAGE;
 use crate::unique::{self, UniqueCheck};
 use crate::wire;
-use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_index_core::{IndexCheckpoint, IndexVersionId, checkpoint_key, offline_marker_key};
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -190,7 +190,8 @@ impl Feature for IndexFeature {
         })
     }
 
-    fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
+    fn filter_reply(&self, check: RequestAuthorizer<'_>, reply: &mut Reply) {
+        let permissions = &check.user.permissions;
         if let Reply::IndexCatalogue(reply) = reply {
             reply.indexes.retain(|index| {
                 permissions.allows(AccessLevel::Read, GrantScope::Index, &index.name)
@@ -243,11 +244,11 @@ impl IndexFeature {
         };
         Ok(match what {
             What::Query(request) => {
-                let mut page = reader.query(request).await?;
+                let aliases = tenant.unwrap_or_default().aliases;
+                let mut page = reader.query(request, &aliases).await?;
                 self.check_not_offline(id, Timestamp(page.read_ts))?;
-                if let Some(scope) = tenant {
-                    let client = self.node.client_until(deadline).await?;
-                    Box::pin(crate::tenant::restrict(&client, scope, &mut page)).await?;
+                if reader.is_for_tenant {
+                    crate::tenant::restrict(&mut page);
                 }
                 page.load = guard.load();
                 page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
@@ -264,13 +265,9 @@ impl IndexFeature {
                 Reply::Lookup(result)
             }
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
-            What::ReachTs(ts) => {
-                let reached = self.reach(id, Timestamp(ts), deadline).await;
-                Reply::Reached(reached.map_err(|error| reader.visible(error))?)
-            }
+            What::ReachTs(ts) => Reply::Reached(self.reach(&reader, Timestamp(ts)).await?),
             What::ReachLatest(_) => {
-                let reached = self.reach(id, self.store.now().await?, deadline).await;
-                Reply::Reached(reached.map_err(|error| reader.visible(error))?)
+                Reply::Reached(self.reach(&reader, self.store.now().await?).await?)
             }
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
@@ -302,14 +299,12 @@ impl IndexFeature {
         })
     }
 
-    async fn reach(
-        &self,
-        id: IndexVersionId,
-        ts: Timestamp,
-        deadline: Instant,
-    ) -> Result<v1::IndexReached> {
-        self.check_not_offline(id, ts)?;
-        let status = self.projectors.reach(id, ts, deadline).await?;
+    async fn reach(&self, reader: &VersionReader<'_>, ts: Timestamp) -> Result<v1::IndexReached> {
+        self.check_not_offline(reader.id, ts)?;
+        let status = match self.projectors.reach(reader.id, ts, reader.deadline).await {
+            Err(error) if reader.is_for_tenant => Err(crate::tenant::without_failure(error)),
+            status => status,
+        }?;
         Ok(v1::IndexReached {
             read_ts: status.checkpoint_ts.0,
             watermark: status.watermark.0,

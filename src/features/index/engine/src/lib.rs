@@ -22,6 +22,7 @@
 //! | `unique` | rejecting duplicates |
 //! | `clear` | deleting the rows of a version |
 //! | `query` | queries and dumps |
+//! | `positions` | which positions in the commit order an index accepts |
 //! | `search` | full-text searches |
 //! | `store` | access to the rows, and a cache of definitions |
 //! | `wire` | conversions to protobuf |
@@ -37,6 +38,7 @@ mod feature;
 mod feed;
 mod injected_bugs;
 mod permissions;
+mod positions;
 mod projector;
 mod projectors;
 mod query;

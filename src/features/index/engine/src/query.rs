@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::positions;
 use crate::ranking_cache::SearchId;
 use crate::search::SearchDriver;
 use crate::store::IndexStore;
@@ -38,20 +39,24 @@ pub struct VersionReader<'a> {
 
 impl VersionReader<'_> {
     /// Returns an error about the whole index in the form in which the user may see it.
-    pub fn visible(&self, error: Error) -> Error {
+    fn visible(&self, error: Error) -> Error {
         if self.is_for_tenant {
             return crate::tenant::without_rows(error);
         }
         error
     }
 
-    /// Answers a query.
+    /// Answers a query. It is denied if the index has rows of a tenant's [`aliases`](crate::tenant).
     ///
     /// # Errors
     ///
     /// `Invalid` if the index can't answer the query, or if the answer could be incomplete. `TooOld` if the version was deleted, or if the timestamp of
     /// the page token is too old. `Unavailable` while the index is being built. Errors from reads are passed on.
-    pub async fn query(&self, request: v1::IndexQuery) -> Result<v1::IndexPage> {
+    pub async fn query(
+        &self,
+        request: v1::IndexQuery,
+        aliases: &[v1::KeyRange],
+    ) -> Result<v1::IndexPage> {
         let query = Query::parse(&query_text(&request))?;
         let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
         let definition = self
@@ -77,7 +82,7 @@ impl VersionReader<'_> {
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
 
         // The watermark advances without a new checkpoint while the index doesn't change. So the request or the page
-        // token may know a later one.
+        // token may know a later one. The caller can choose it freely, so no permission may depend on it.
         let watermark = checkpoint.watermark.max(watermark_hint);
 
         let explain = if request.explain {
@@ -92,6 +97,24 @@ impl VersionReader<'_> {
             plan.allow_incomplete();
         } else {
             check_current(definition.name(), &checkpoint).map_err(|error| self.visible(error))?;
+        }
+        // This precedes the reads of the index, because their errors can quote rows.
+        if !aliases.is_empty() {
+            let client = self
+                .store
+                .client()
+                .await?
+                .with_deadline_at(self.deadline.into_std());
+            Box::pin(crate::tenant::check_aliases(&client, aliases, &checkpoint)).await?;
+        }
+        if let Some(origin) = plan.position_origin() {
+            Box::pin(positions::check(
+                self.store,
+                &definition,
+                origin,
+                self.deadline,
+            ))
+            .await?;
         }
         let has_gaps = checkpoint.dead_letters > 0 && !request.allow_incomplete;
         let checked_plan = has_gaps.then(|| plan.clone());
@@ -132,6 +155,7 @@ impl VersionReader<'_> {
             watermark: watermark.0,
             read_ts: read_ts.0,
             version: self.id.1,
+            position: positions::add_origin(self.store, &definition, &page.position),
             explain,
             halted: wire::halted(definition.name(), &checkpoint.state).unwrap_or_default(),
             dead_letters: checkpoint.dead_letters,

@@ -28,8 +28,8 @@ use kvorum_replica::peer_call::{CallHandlers, PeerCall, PeerCallClass, PeerMessa
 use kvorum_requests::FeatureContext;
 use kvorum_shard::ScanPage;
 use kvorum_types::{
-    Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,
-    Timestamp,
+    ClusterId, Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result,
+    ShardDescriptor, Timestamp,
 };
 
 type RecordsAt = (Timestamp, Vec<Option<Record>>);
@@ -90,6 +90,10 @@ impl IndexStore {
     /// Returns a client with the permissions of the node.
     pub async fn client(&self) -> Result<Client> {
         self.node.client.get().await
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.node.member.cluster
     }
 
     pub fn multiraft(&self) -> &MultiRaft {

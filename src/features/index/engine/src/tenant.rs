@@ -6,10 +6,10 @@
 use crate::query::query_text;
 use kvorum_access::AccessLevel::Read;
 use kvorum_client::{Client, ScanOptions};
-use kvorum_index_core::{IndexDefinition, Query, plan, tenant_keys};
+use kvorum_index_core::{IndexCheckpoint, IndexDefinition, Query, plan, tenant_keys};
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::{convert, v1};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result};
 
 /// Checks that a query can read only the user's rows and their aliases, and returns the aliases.
 pub fn confine(
@@ -35,15 +35,18 @@ pub fn confine(
     })
 }
 
-/// Removes what a page says about other rows. Fails with `Denied` if an alias can have changed its results.
-pub async fn restrict(
+/// Fails with `Denied` if the index rows that were stored with `checkpoint` can contain an alias.
+///
+/// These rows reflect the user rows at the checkpoint's watermark, whichever read timestamp the caller has chosen. The
+/// watermark of the page would not do, because a request or a page token can raise it.
+pub async fn check_aliases(
     client: &Client,
-    scope: v1::TenantScope,
-    page: &mut v1::IndexPage,
+    aliases: &[v1::KeyRange],
+    checkpoint: &IndexCheckpoint,
 ) -> Result<()> {
-    for alias in scope.aliases {
-        let first_row = ScanOptions::within(KeyRange::new(alias.start.clone(), alias.end))
-            .at(Timestamp(page.watermark))
+    for alias in aliases {
+        let first_row = ScanOptions::within(KeyRange::new(alias.start.clone(), alias.end.clone()))
+            .at(checkpoint.watermark)
             .with_expired()
             .keys_only()
             .limit_rows(1);
@@ -55,13 +58,29 @@ pub async fn restrict(
             )));
         }
     }
+    Ok(())
+}
 
+/// Removes what a page says about other rows.
+pub fn restrict(page: &mut v1::IndexPage) {
     page.dead_letters = 0;
     page.first_dead_letter = None;
     if !page.halted.is_empty() {
         page.halted = "halted at a row that can't be indexed".into();
     }
-    Ok(())
+}
+
+/// Removes the projector's last failure, which can name another tenant's row, from the error of a wait for the index.
+pub fn without_failure(error: Error) -> Error {
+    if error.kind != ErrorKind::Unavailable {
+        return without_rows(error);
+    }
+    Error {
+        message: "the index has not caught up with the writes: use a longer deadline, allow stale results, or ask an \
+                  administrator to run `kvorum index status`"
+            .into(),
+        ..error
+    }
 }
 
 /// Replaces an error that can name another tenant's row: that of a halted index, or of a row that can't be indexed.

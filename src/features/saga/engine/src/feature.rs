@@ -13,7 +13,7 @@ use crate::engines::SagaEngines;
 use crate::permissions::SagaAuthorizer;
 use crate::requests::serve;
 use crate::transactions::add_to_commit;
-use kvorum_access::{AccessLevel, GrantScope, Permissions};
+use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::v1::saga_reply::What;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -150,7 +150,8 @@ impl Feature for SagaFeature {
         })
     }
 
-    fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
+    fn filter_reply(&self, check: RequestAuthorizer<'_>, reply: &mut Reply) {
+        let permissions = &check.user.permissions;
         let may_read = |scope, name: &str| permissions.allows(AccessLevel::Read, scope, name);
         match reply {
             Reply::SagaCatalogue(reply) => {

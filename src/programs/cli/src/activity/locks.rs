@@ -19,7 +19,8 @@ Examples:
   kvorum locks --prefix stock/
   kvorum locks cancel 5f3a09c1d2e4             release the locks of this transaction
 
-The oldest locks are listed first, and only for keys that you may read. The states are:
+The oldest locks are listed first, and only for keys that you may read. Only administrators see the user, the client \
+and the label of other users' transactions. The states are:
   held          the transaction has the lock of a locking read
   waiting       it waits for the transaction in the column BLOCKED BY
   committing    its commit over several shards is in progress; only its first key in each shard is listed";

@@ -268,6 +268,13 @@ pub(super) fn check_same_options(
 async fn has_restorable_data(client: &Client, options: &RecordedOptions) -> Result<bool> {
     let mut ranges = target_ranges(options.prefix.as_ref());
     ranges.retain(|range| *range != lease_keys::lease_records());
+    // The successors of indexes remain from an earlier restore, even after these indexes were dropped.
+    let successors = [kvorum_definitions::index::keys::successor_records()];
+    let ranges = Vec::from_iter(
+        ranges
+            .iter()
+            .flat_map(|range| range.without(range.overlapping(&successors))),
+    );
     if has_rows(client, ranges).await? {
         return Ok(true);
     }

@@ -3,11 +3,11 @@
 use tokio::time::{Instant, sleep};
 
 use super::RunningRestore;
-use crate::target::read_value;
+use crate::target::{plain_row, read_value};
 use crate::tuning::{UNIQUE_BUILD_TIMEOUT, UNIQUE_POLL_INTERVAL};
 use kvorum_access::{AccessRules, NameCollisions};
 use kvorum_client::Client;
-use kvorum_definitions::index::keys::index_records;
+use kvorum_definitions::index::keys::{index_records, successor_record};
 use kvorum_definitions::index::{CatalogueEntry, IndexKind};
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::{BackupRow, IndexSpec};
@@ -60,6 +60,12 @@ impl RunningRestore<'_> {
             return self.build_unique_index(spec).await;
         }
         let created = self.writer.client.connection().create_index(spec).await?;
+        if version.spec.has_commit_ts() {
+            // With this record, the new index accepts the positions of the old one.
+            let successor = codec::encode(&created.id).into();
+            let record = plain_row(successor_record(index.id), Some(successor));
+            self.writer.write(&[record]).await?;
+        }
         self.report.indexes.push(created.name);
         Ok(())
     }

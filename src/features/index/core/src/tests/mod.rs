@@ -4,6 +4,7 @@ mod arbitrary;
 mod encodings;
 mod histories;
 mod limits;
+mod positions;
 mod projection;
 mod queries;
 mod scripts;
