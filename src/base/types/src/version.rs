@@ -34,6 +34,8 @@ impl ClusterVersion {
     pub const COMMIT_ORDER: Self = Self(4);
     /// The first version in which every node reports all range deletions to waiting subscribers.
     pub const COMPLETE_DELETIONS: Self = Self(5);
+    /// The first version in which a position in the commit order names its cluster and its index.
+    pub const POSITION_ORIGINS: Self = Self(5);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self(5);
 

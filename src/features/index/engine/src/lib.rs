@@ -23,6 +23,7 @@
 //! | `unique` | rejecting duplicates |
 //! | `clear` | deleting the rows of a version |
 //! | `query` | queries and dumps |
+//! | `positions` | which positions in the commit order an index accepts |
 //! | `search` | full-text searches |
 //! | `store` | access to the rows, and a cache of definitions |
 //! | `wire` | conversions to protobuf |
@@ -38,6 +39,7 @@ mod feature;
 mod feed;
 mod injected_bugs;
 mod permissions;
+mod positions;
 mod projector;
 mod projectors;
 mod query;
