@@ -105,6 +105,44 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_lessor_has_cras
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ended_lease_fails_a_commit_unless_the_reads_are_outdated() -> kvorum::Result<()> {
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let old = client.leases().grant(LONG).await?.id;
+    let new = client.leases().grant(LONG).await?.id;
+    client.put_with_lease("session", "", old).await?;
+    let joined = client.transact(async |txn| {
+        let session = txn.get("session").await?.expect("a session");
+        let lease = session.lease_id().expect("a lease");
+        if lease == old {
+            client.put_with_lease("session", "", new).await?;
+            client.leases().revoke(old).await?;
+        }
+        txn.put_with_lease("member", "", lease)
+    });
+    assert_eq!(joined.await?.attempts, 2);
+
+    // A later write drops neither the check of a lease, nor attaches its key.
+    let replace = async |lease: LeaseId| {
+        let body = |txn: kvorum::client::Txn| async move {
+            txn.get("session").await?;
+            txn.put_with_lease("replaced", "", lease)?;
+            txn.put("replaced", "")
+        };
+        client.transact(body).await
+    };
+    let error = replace(old).await.expect_err("the lease has ended");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("does not exist"),
+        "{error}"
+    );
+    replace(new).await?;
+    client.leases().revoke(new).await?;
+    assert_eq!(keys(&client).await, ["replaced"]);
+    Ok(())
+}
+
 /// The timers of a paused lessor run out, although clients renew their leases at the next lessor.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]

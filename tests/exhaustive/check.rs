@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_rows::mvcc::Version;
 use kvorum_two_phase_commit::TxnResult;
-use kvorum_types::{Expect, KeyRange, Operation, Outcome, Record, RequestId, Timestamp, TxnWrite};
+use kvorum_types::{
+    Condition, Expect, KeyRange, Operation, Outcome, Record, RequestId, Timestamp, TxnWrite,
+};
 
 use crate::history::{Observation, OperationKind, OperationRecord};
 
@@ -187,6 +189,18 @@ impl<'s> CommittedVersions<'s> {
             return Err(format!(
                 "atomicity: expected writes to {expected:?}, found {written:?}"
             ));
+        }
+        let before = |key: &Bytes| self.record(key, commit_ts.prev(), commit_ts);
+        for Condition { key, expect } in operation.part.key_conditions() {
+            if !expect.matches(before(key).as_ref()) {
+                return Err(format!("condition: {key:?} was not {expect:?}"));
+            }
+        }
+        if let Some(guard_ts) = operation.part.overwrite_guard() {
+            let mut replaced = expected.iter().filter_map(before);
+            if let Some(newer) = replaced.find(|record| record.commit_ts > guard_ts) {
+                return Err(format!("guard: {newer:?} was replaced at {commit_ts}"));
+            }
         }
         for write in &operation.part.writes {
             let before = self

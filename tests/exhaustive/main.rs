@@ -1,6 +1,6 @@
 //! An exhaustive check of the commit protocol. [stateright] runs the real coordinator, participant, recovery and lock
 //! resolver in every order, within the bounds that docs/reference/evidence.md describes. A second model, in `leader`,
-//! does the same for the commands within one shard.
+//! does the same for the commands within one shard. `splits` compares one shard with several for generated transactions.
 //!
 //! [stateright]: https://www.stateright.rs
 
@@ -15,6 +15,7 @@ mod reader;
 mod replica;
 mod search;
 mod shard;
+mod splits;
 mod state;
 mod steps;
 mod task;

@@ -146,7 +146,7 @@ impl Task {
                 TxnAction::Acknowledge(result) => {
                     let commit_ts = match result {
                         TxnResult::Committed { commit_ts } => Some(commit_ts),
-                        TxnResult::Aborted { .. } => None,
+                        TxnResult::Aborted { .. } | TxnResult::AdditionFailed(_) => None,
                         other => panic!("a valid and recent transaction has the result {other:?}"),
                     };
                     acknowledgement = Some(Acknowledgement {

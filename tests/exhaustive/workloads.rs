@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvorum_shard::CommandBudget;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Expiry, KeyRange, Timestamp, TxnId, TxnPart, TxnWrite};
+use kvorum_types::{Condition, Expect, Expiry, KeyRange, Timestamp, TxnId, TxnPart, TxnWrite};
 
 #[derive(Clone)]
 pub struct Workload {
@@ -31,6 +31,13 @@ pub fn all() -> Vec<Workload> {
         workload("phantom", "scan c e, put a", "put d", "d"),
         workload("one shard", "put a, put b, put c", "get a, put b", "b"),
         workload("counters", "add a, get b, put c", "add a, add c", "b"),
+        workload(
+            "refused counter",
+            "add a, get b, add c, bound c",
+            "add c",
+            "b",
+        ),
+        workload("guarded deletion", "delete c e, put a, guard", "put d", "d"),
         Workload {
             budget: one_lock,
             ..workload("large values", "put a, put b, put c", "put b", "b")
@@ -86,6 +93,15 @@ fn transaction(number: u64, steps: &str) -> TxnCommit {
             ["delete", start, end] => part
                 .deletions
                 .push(KeyRange::new(key(start), Some(key(end)))),
+            // Holds only after another transaction's addition.
+            ["bound", name] => part.conditions.push(Condition {
+                key: key(name),
+                expect: Expect::Counter { min: 10, max: 10 },
+            }),
+            ["guard"] => part.conditions.push(Condition {
+                key: key(""),
+                expect: Expect::NotWrittenAfter(Timestamp(number)),
+            }),
             _ => panic!("unknown step {step}"),
         }
     }

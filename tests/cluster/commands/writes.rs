@@ -44,6 +44,10 @@ async fn a_script_deletes_ranges_only_if_its_bounds_hold() {
         &cluster,
         &format!("{deletions}add-within z 2 - 2"),
     ));
+    assert_out_of_bounds(run_script(
+        &cluster,
+        &format!("add-within m -5 0 -\n{deletions}"),
+    ));
     assert_eq!(keys(), before);
 
     let committed = run_script(&cluster, &format!("{deletions}add-within z -1 0 -"));

@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 use kvorum::client::{Batch, Expect, ScanOptions, Table};
+use kvorum::types::ConflictReason;
 use kvorum::{Error, ErrorKind};
 
 use crate::support::Cluster;
@@ -88,12 +89,55 @@ async fn each_addition_of_a_transaction_is_checked_in_order() {
     after_lock(11).await.expect("11 is allowed");
     assert_eq!(client.counter("n").await, Ok(11));
 
-    let replaced = client.transact(async |txn| {
-        txn.add_within("n", 100, ..=10)?;
-        txn.put("n", "5")
-    });
-    replaced.await.expect("the put replaces the addition");
+    let replace = async |delta: i64| {
+        let body = |txn: kvorum::client::Txn| async move {
+            txn.add_within("n", delta, ..=12)?;
+            txn.delete_prefix("n")?;
+            txn.put("n", "5")
+        };
+        client.transact(body).await
+    };
+    let error = assert_out_of_bounds(replace(2).await, "n");
+    assert!(
+        error.message.contains("is 11, but must be at most 10"),
+        "{error}"
+    );
+    replace(1).await.expect("12 is allowed");
     assert_eq!(client.counter("n").await, Ok(5));
+
+    let overflow = client.transact(async |txn| {
+        txn.add("n", i64::MAX)?;
+        txn.delete("n")
+    });
+    let error = overflow.await.expect_err("the sum overflows");
+    let reason = error.conflict.as_ref().map(|conflict| conflict.reason);
+    assert_eq!(reason, Some(ConflictReason::Counter), "{error}");
+    assert_eq!(client.counter("n").await, Ok(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bound_from_an_outdated_read_in_another_shard_is_not_final() -> Result<(), Error> {
+    let cluster = Cluster::start(1, 4).await;
+    let client = cluster.client().await;
+    let ttl = std::time::Duration::from_secs(600);
+    client.put_with_expiry("1/quota", "10", ttl).await?;
+    let upload = async |size: i64| {
+        let client = &client;
+        let body = |txn: kvorum::client::Txn| async move {
+            let quota = txn.counter("1/quota").await?;
+            if quota == 10 {
+                client.add("1/quota", 90).await?;
+                client.add("z/used", 50).await?;
+            }
+            txn.add("1/files", 1)?;
+            txn.add_within("z/used", size, ..=quota)
+        };
+        client.transact(body).await
+    };
+    assert_eq!(upload(4).await?.attempts, 2);
+    assert_out_of_bounds(upload(47).await, "z/used");
+    assert_eq!(client.counter("1/files").await, Ok(1));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -306,6 +306,22 @@ async fn users_see_and_change_only_their_own_leases() {
         .await
         .expect("written");
     assert!(bob_sees_time().await);
+
+    // If a key loses its lease after it was read, keeping the lease is a conflict, and is not denied.
+    let kept = bob.transact(async |txn| {
+        let record = txn.get("bob/key").await?.expect("a record");
+        let Some(lease) = record.lease_id() else {
+            return txn.put("bob/key", "new");
+        };
+        root.put("bob/key", "detached").await?;
+        txn.put_with_lease("bob/key", "new", lease)
+    });
+    assert_eq!(kept.await.expect("committed").attempts, 2);
+    let attached = bob.transact(async |txn| {
+        txn.get("bob/key").await?;
+        txn.put_with_lease("bob/key", "", lease)
+    });
+    assert_denied(attached.await, "another user");
     bob.delete("bob/key").await.expect("deleted");
 
     assert_denied(ada.leases().revoke(lease).await, "may not delete");

@@ -386,7 +386,7 @@ impl Leader {
 /// Treats every range as too long for the evaluator.
 fn validation_for(operation: &Operation) -> Option<Arc<RangeValidation>> {
     let ranges = operation.read_ranges();
-    (!ranges.is_empty()).then(|| RangeValidation::new(ranges, START_TS))
+    (!ranges.is_empty()).then(|| RangeValidation::new(operation, START_TS))
 }
 
 fn record_of(operation: &Operation, outcome: Option<Outcome>) -> OperationRecord {

@@ -50,6 +50,12 @@ pub struct CounterBounds {
 }
 
 impl CounterBounds {
+    /// All values of 64 bits.
+    pub const ALL: Self = Self {
+        min: i64::MIN,
+        max: i64::MAX,
+    };
+
     const EMPTY: Self = Self {
         min: i64::MAX,
         max: i64::MIN,

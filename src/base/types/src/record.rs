@@ -57,6 +57,8 @@ pub enum Expect {
         /// The largest value that matches.
         max: i64,
     },
+    /// The key does not exist, or its current version was committed at or before this timestamp.
+    NotWrittenAfter(Timestamp),
 }
 
 impl Expect {
@@ -77,6 +79,9 @@ impl Expect {
             (Self::Counter { min, max }, record) => {
                 let value = record.map_or(Some(0), |record| counter::parse(&record.value));
                 value.is_some_and(|value| (*min..=*max).contains(&value))
+            }
+            (Self::NotWrittenAfter(ts), record) => {
+                record.is_none_or(|record| record.commit_ts <= *ts)
             }
             (_, None) => false,
             (Self::Present, Some(_)) => true,

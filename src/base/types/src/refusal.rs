@@ -78,6 +78,18 @@ pub enum Refusal {
     },
 }
 
+impl Refusal {
+    /// Returns the internal key of the counter, if an addition has failed.
+    pub fn counter_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::NotACounter { key }
+            | Self::CounterOverflow { key, .. }
+            | Self::OutOfBounds { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+}
+
 /// The reason why a shard can't absorb another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MergeRefusalReason {

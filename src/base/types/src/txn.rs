@@ -22,8 +22,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BudgetExceeded, Condition, Expiry, KeyRange, Refusal, Timestamp, TxnId, VersionOrigin,
+    BudgetExceeded, Condition, Expect, Expiry, KeyRange, Refusal, Timestamp, TxnId, VersionOrigin,
 };
+use crate::codec::keyspace;
 use crate::key::later_end;
 use crate::refusal::Lock;
 
@@ -178,10 +179,11 @@ pub struct TxnPart {
     /// The writes.
     pub writes: Vec<TxnWrite>,
     /// The ranges whose keys are all deleted (rule R12). They contain no written key. A shard accepts them only in a
-    /// `Prepare` that has nothing else.
+    /// `Prepare` that has no reads or writes.
     pub deletions: Vec<KeyRange>,
     /// The expected states of keys, just before the commit. Each key must be written or read, so that a lock protects
-    /// it. If it is only read, its condition replaces the check against the start timestamp.
+    /// it. If it is only read, its condition replaces the check against the start timestamp. One of the conditions can be
+    /// an [overwrite guard](Self::overwrite_guard).
     pub conditions: Vec<Condition>,
     /// Whether the client's next attempt would lock the keys as it reads them. This matters if the commit has waited
     /// too long for the locking reads of other transactions. If set, the commit is rolled back, and the next attempt
@@ -191,7 +193,39 @@ pub struct TxnPart {
     pub includes_offline: bool,
 }
 
+/// Returns the timestamp of a condition that is an [overwrite guard](TxnPart::overwrite_guard).
+fn guard_ts(condition: &Condition) -> Option<Timestamp> {
+    match condition.expect {
+        Expect::NotWrittenAfter(ts) if condition.key[..] == [keyspace::USER] => Some(ts),
+        _ => None,
+    }
+}
+
 impl TxnPart {
+    /// Returns the timestamp of the *overwrite guard*: the transaction must not replace or delete a user's value that was
+    /// written after it (rule R20). The guard is the condition [`Expect::NotWrittenAfter`] on the empty user key, and
+    /// belongs to each part of the transaction.
+    pub fn overwrite_guard(&self) -> Option<Timestamp> {
+        self.conditions.iter().find_map(guard_ts)
+    }
+
+    /// Returns the conditions without the overwrite guard.
+    pub fn key_conditions(&self) -> impl Iterator<Item = &Condition> {
+        let conditions = self.conditions.iter();
+        conditions.filter(|condition| guard_ts(condition).is_none())
+    }
+
+    /// Removes the deleted ranges, and returns them as a part with the same overwrite guard.
+    #[must_use]
+    pub fn take_deletions(&mut self) -> Self {
+        let is_guard = |condition: &&Condition| guard_ts(condition).is_some();
+        Self {
+            deletions: std::mem::take(&mut self.deletions),
+            conditions: self.conditions.iter().filter(is_guard).cloned().collect(),
+            ..Self::default()
+        }
+    }
+
     /// Returns whether the transaction has read a key or a range.
     pub fn has_reads(&self) -> bool {
         !self.reads.is_empty() || !self.ranges.is_empty()
@@ -277,7 +311,7 @@ impl TxnPart {
             conditions: self
                 .conditions
                 .iter()
-                .filter(|condition| range.contains(&condition.key))
+                .filter(|condition| range.contains(&condition.key) || guard_ts(condition).is_some())
                 .cloned()
                 .collect(),
         }

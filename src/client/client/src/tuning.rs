@@ -113,7 +113,7 @@ pub(crate) const DEAD_LETTER_COUNT_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const LEASES_PER_LOOKUP: usize = 1_000;
 
 // --- Sinks to another cluster ---
-/// The minimum time for a commit that reads ranges. The target scans all their rows.
+/// The minimum time for a commit that deletes ranges. The target scans all their rows.
 pub(crate) const COMMIT_RANGE_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long a copy outlasts its lease. This is the time that the sink has to notice a renewal at the last moment.
 pub(crate) const LEASE_COPY_MARGIN: Duration = Duration::from_secs(5);
@@ -123,12 +123,6 @@ pub(crate) const LEASE_SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const LEASE_PRECISION: Duration = Duration::from_millis(100);
 /// The number of rows that a rebuild deletes in one transaction.
 pub(crate) const CLEARED_ROWS: u64 = 4_000;
-/// A row that expires within this time is left to the target, because its deletion would conflict with the expiry.
-pub(crate) const IMMINENT_EXPIRY_MS: u64 = 2_000;
-/// The minimum time for which expiries are kept out of the rows that a batch deletes.
-pub(crate) const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
-/// After this many conflicts in a row, single keys are deleted ahead of their batch. A retry avoids a lone expiry.
-pub(crate) const CONFLICTS_OF_STALL: u32 = 3;
 /// The number of shards whose changelogs are read at a time.
 pub(crate) const SINK_CONCURRENT_SHARDS: usize = 16;
 /// The number of keys that are read or extended together.

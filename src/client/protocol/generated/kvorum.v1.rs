@@ -1074,7 +1074,7 @@ pub mod expiry {
 /// An expectation about the current value of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Expect {
-    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "expect::Expect", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub expect: ::core::option::Option<expect::Expect>,
 }
 /// Nested message and enum types in `Expect`.
@@ -1101,9 +1101,13 @@ pub mod expect {
         PermanentValue(::prost::bytes::Bytes),
         /// The key is a counter within these bounds. A missing key counts as 0. As a condition of an addition, this bounds
         /// the sum: to add 5 up to a maximum of 100, expect at most 95. A commit whose condition of this kind is not met
-        /// fails with kind `invalid` and the reason `REASON_OUT_OF_BOUNDS`.
+        /// fails with kind `invalid` and the reason `REASON_OUT_OF_BOUNDS`, unless it also has a conflict.
         #[prost(message, tag = "7")]
         Counter(super::CounterBounds),
+        /// The key does not exist, or its current version was committed at or before this timestamp. Unlike a read, this
+        /// tolerates a deletion or an expiry. In a commit, it needs cluster version 5.
+        #[prost(uint64, tag = "8")]
+        NotWrittenAfter(u64),
     }
 }
 /// The values that a counter may have, including both ends.
@@ -1401,10 +1405,10 @@ pub struct AddReply {
     #[prost(sint64, tag = "2")]
     pub value: i64,
 }
-/// A condition of a `BatchRequest`.
+/// A condition of a `BatchRequest` or a `CommitRequest`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// 1 to 4,096 bytes.
+    /// 1 to 4,096 bytes. Only the overwrite guard of a commit has an empty key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
@@ -1692,6 +1696,9 @@ pub struct CommitRequest {
     pub delete_ranges: ::prost::alloc::vec::Vec<KeyRange>,
     /// The expected states of keys in `writes`, at most one for each key. The commit fails with `REASON_CHANGED`
     /// unless all of them hold just before its timestamp.
+    ///
+    /// A condition `not_written_after` with an empty key is an *overwrite guard*. It applies to all keys in `writes` and
+    /// `delete_ranges`. A newer value that has expired can still fail the guard, until the cluster has deleted it.
     #[prost(message, repeated, tag = "10")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
     /// Whether the client would lock all keys with `LockRequest` in a later attempt. If so, a commit that has waited too long for
@@ -1705,6 +1712,10 @@ pub struct CommitRequest {
     /// A name for the transaction in logs and in the list of locks. Only its first 128 bytes are kept.
     #[prost(string, tag = "15")]
     pub label: ::prost::alloc::string::String,
+    /// The puts with a lease that later writes of the transaction have replaced. Their leases are checked like those in
+    /// `writes`, which must contain their keys. Their values are ignored. At most 10,000.
+    #[prost(message, repeated, tag = "16")]
+    pub replaced_puts: ::prost::alloc::vec::Vec<LeasedPut>,
 }
 /// Locks keys for a transaction, and reads them. Only available in a `Session` with the leader of the first key's shard.
 /// Locks only prevent conflicts, and can be lost. So the commit must still list each key in `read_keys` or

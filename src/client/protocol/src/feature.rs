@@ -132,6 +132,7 @@ pub fn is_in_commit(commit: &v1::CommitRequest) -> bool {
         || commit.saga_step.is_some()
         || !commit.workflow_operations.is_empty()
         || !commit.absent_values.is_empty()
+        || !commit.replaced_puts.is_empty()
         || commit.writes.iter().any(is_leased)
 }
 
@@ -143,6 +144,7 @@ pub struct FeatureOperations {
     pub step: Option<v1::SagaStepDone>,
     pub workflows: Vec<v1::WorkflowOperation>,
     pub absent_values: Vec<v1::UniqueValueRef>,
+    pub replaced_puts: Vec<v1::LeasedPut>,
 }
 
 impl FeatureOperations {
@@ -153,6 +155,7 @@ impl FeatureOperations {
             step: commit.saga_step.take(),
             workflows: std::mem::take(&mut commit.workflow_operations),
             absent_values: std::mem::take(&mut commit.absent_values),
+            replaced_puts: std::mem::take(&mut commit.replaced_puts),
         }
     }
 
@@ -161,5 +164,6 @@ impl FeatureOperations {
             && self.step.is_none()
             && self.workflows.is_empty()
             && self.absent_values.is_empty()
+            && self.replaced_puts.is_empty()
     }
 }

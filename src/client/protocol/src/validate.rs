@@ -328,6 +328,10 @@ pub fn expect_bytes(key: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
             timestamp("expect.commit_ts", *ts)?;
             Ok(NUMBER_BYTES)
         }
+        Some(Expect::NotWrittenAfter(ts)) => {
+            timestamp("expect.not_written_after", *ts)?;
+            Ok(NUMBER_BYTES)
+        }
         Some(
             Expect::Absent(true) | Expect::Present(true) | Expect::Version(_) | Expect::Counter(_),
         ) => Ok(NUMBER_BYTES),
@@ -338,7 +342,7 @@ pub fn expect_bytes(key: &[u8], expect: Option<&v1::Expect>) -> Result<usize> {
         ))),
         None => Err(Error::invalid(format!(
             "the condition on key {} has no expectation: set one of absent, present, version, commit_ts, \
-             value, counter",
+             value, counter, not_written_after",
             convert::printable(key)
         ))),
     }
@@ -406,16 +410,8 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     counts.both = commit.read_keys.iter().filter(is_written).count();
     txn_counts(counts, ranges)?;
 
-    // Each condition uses up a written key, so a second condition on this key fails too.
-    for condition in &commit.conditions {
-        if !seen.remove(&condition.key) {
-            return Err(Error::invalid(format!(
-                "the key {} has two conditions, or is not written: only written keys can have a condition",
-                convert::printable(&condition.key)
-            )));
-        }
-        bytes += condition.key.len() + expect_bytes(&condition.key, condition.expect.as_ref())?;
-    }
+    bytes += replaced_puts_bytes(&commit.replaced_puts, &seen)?;
+    bytes += conditions_bytes(&commit.conditions, seen)?;
 
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
@@ -430,6 +426,51 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         bytes += workflow_operation(operation)?;
     }
     txn_bytes(bytes)
+}
+
+/// Checks the conditions of a commit that writes the keys `written`, and returns their size in bytes.
+fn conditions_bytes(conditions: &[v1::Condition], mut written: HashSet<&Bytes>) -> Result<usize> {
+    use v1::expect::Expect::NotWrittenAfter;
+    let mut bytes = 0;
+    let mut has_guard = false;
+    for v1::Condition { key, expect } in conditions {
+        let kind = expect.as_ref().and_then(|expect| expect.expect.as_ref());
+        if !has_guard && key.is_empty() && matches!(kind, Some(NotWrittenAfter(_))) {
+            has_guard = true;
+        } else if !written.remove(key) {
+            // Each condition uses up a written key, so a second condition on this key fails too.
+            return Err(Error::invalid(format!(
+                "the key {} has two conditions, or is not written: give at most one condition to each written key",
+                convert::printable(key)
+            )));
+        }
+        bytes += key.len() + expect_bytes(key, expect.as_ref())?;
+    }
+    Ok(bytes)
+}
+
+/// Checks the replaced puts of a commit that writes the keys `written`, and returns their size in bytes.
+fn replaced_puts_bytes(puts: &[v1::LeasedPut], written: &HashSet<&Bytes>) -> Result<usize> {
+    if puts.len() > limits::MAX_TXN_KEYS {
+        return Err(Error::invalid(format!(
+            "the transaction replaces {} of its own puts with a lease, but the limit is {}: split it",
+            puts.len(),
+            limits::MAX_TXN_KEYS
+        )));
+    }
+    let mut bytes = 0;
+    for put in puts {
+        crate::lease::check_id(put.lease)?;
+        timestamp("lease_ts", put.lease_ts)?;
+        if !written.contains(&put.key) {
+            return Err(Error::invalid(format!(
+                "the key {} has a replaced put, but is not written: add its last write to `writes`",
+                convert::printable(&put.key)
+            )));
+        }
+        bytes += put.key.len() + put.value.len();
+    }
+    Ok(bytes)
 }
 
 /// Checks the size of an operation on a workflow, and returns it.

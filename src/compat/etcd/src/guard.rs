@@ -112,7 +112,7 @@ async fn elevate(call: &EtcdCall, request: &TxnRequest) -> Result<EtcdCall, Stat
     for (lease, keys) in keys_by_lease {
         let admitted = &call.admitted;
         let audit = admitted.node.audit();
-        check_attachment(&elevated.client, &admitted.user, lease, &keys)
+        check_attachment(&elevated.client, &admitted.user, lease, &keys, None)
             .await
             .map_err(|error| audit.denied(&admitted.caller, admitted.head.path(), error))
             .or_status()?;

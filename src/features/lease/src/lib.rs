@@ -23,11 +23,12 @@ mod service;
 
 mod lessor;
 
+mod commits;
 mod expiry;
 mod remaining;
 mod tuning;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -38,39 +39,18 @@ use tokio_util::sync::CancellationToken;
 use crate::timers::add_attachments;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
 use kvorum_definitions::lease_keys;
-use kvorum_gateway::check_attachment;
 use kvorum_permissions::RequestAuthorizer;
 use kvorum_protocol::convert::range_to_proto;
-use kvorum_protocol::lease::not_found;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{v1, validate};
-use kvorum_requests::{Feature, FeatureContext, unknown_request};
+use kvorum_requests::{CommitBuilder, Feature, FeatureContext, unknown_request};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Condition, Error, Expect, KeyRange, RequestId, Result, Timestamp, TxnWrite};
+use kvorum_types::{KeyRange, PutLease, RequestId, Result, Timestamp, TxnWrite};
 
 pub use lessor::LeaseFeature;
-
-/// Returns the error for a commit whose lease did not exist at the timestamp `at`.
-async fn missing_lease_error(client: &kvorum_client::Client, lease: u64, at: Timestamp) -> Error {
-    let current = async {
-        let now = client.timestamp().await?;
-        client
-            .connection()
-            .lease_request(lease, What::ExistsAtTs(now.0))
-            .await
-    };
-    match current.await {
-        Ok(reply) if !reply.leases.is_empty() => Error::invalid(format!(
-            "lease {lease} was granted at {}, after the transaction's timestamp {at}. Nothing was written: set \
-             `lease_ts` of the put to a new timestamp, and commit with a new request id",
-            reply.ts
-        )),
-        _ => not_found(lease),
-    }
-}
 
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
@@ -144,14 +124,7 @@ impl Feature for LeaseFeature {
         commit: &'a v1::CommitRequest,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut keys_by_lease: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
-            for write in &commit.writes {
-                if let Some(v1::write::Write::LeasedPut(put)) = &write.write {
-                    let keys = keys_by_lease.entry(put.lease).or_default();
-                    keys.push(put.key.clone());
-                }
-            }
-            if keys_by_lease.is_empty() {
+            if commits::leased_puts(commit).next().is_none() {
                 return Ok(());
             }
 
@@ -159,10 +132,7 @@ impl Feature for LeaseFeature {
             validate::commit(commit)?;
             let timeout = validate::header(commit.header.as_ref())?.deadline;
             let client = self.node.client_until(Instant::now() + timeout).await?;
-            for (lease, keys) in keys_by_lease {
-                check_attachment(&client, check.user, lease, &keys).await?;
-            }
-            Ok(())
+            commits::authorize(&client, check.user, commit).await
         })
     }
 
@@ -203,23 +173,34 @@ impl Feature for LeaseFeature {
         }
     }
 
-    /// Adds the attachments to a transaction with leased keys. The transaction also reads the records of its leases, so
-    /// that it can't commit after they have ended.
-    ///
-    /// A lease must normally exist at the start timestamp. But a client may be granted one while its transaction is
-    /// running. It then sends a later timestamp in the put's `lease_ts`, which arrives here as `exists_at`:
-    ///
-    /// ```text
-    /// 10  the transaction starts
-    /// 20  the lease is granted, which writes its record
-    /// 30  the client gets a new timestamp, and commits with lease_ts = 30
-    ///     this function finds the record at 30, and adds the condition that its commit timestamp is still 20
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if a lease doesn't exist at the later of the start timestamp and `lease_ts`. Both are part of the
-    /// request, so all attempts of a commit get the same result.
+    /// Makes a transaction depend on the leases of its replaced puts.
+    fn add_to_commit<'a>(
+        &'a self,
+        builder: &'a mut CommitBuilder,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let replaced = std::mem::take(&mut builder.operations.replaced_puts);
+            if replaced.is_empty() {
+                return Ok(());
+            }
+            builder.has_internal_limits = true;
+
+            // `before_commit` adds the leases of the writes.
+            let written = commits::written_leases(&builder.commit);
+            let written: BTreeSet<u64> = written.iter().map(|lease| lease.id).collect();
+            let others = replaced.iter().filter(|put| !written.contains(&put.lease));
+            let leases = others.map(|put| PutLease {
+                id: put.lease,
+                exists_at: Timestamp(put.lease_ts),
+            });
+            let leases: Vec<PutLease> = leases.collect();
+            let client = self.node.client_until(deadline).await?;
+            commits::require_leases(&client, &mut builder.commit, leases).await
+        })
+    }
+
+    /// Adds the attachments to a transaction with leased keys, and makes it depend on their leases.
     fn before_commit(
         &self,
         mut commit: TxnCommit,
@@ -227,40 +208,8 @@ impl Feature for LeaseFeature {
     ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             let client = self.node.client_until(deadline).await?;
-
-            // Find the timestamp `at` at which each lease must exist. `exists_at` is zero if the put has no `lease_ts`.
-            let mut leases = BTreeMap::new();
-            for write in &commit.part.writes {
-                // The leases of restored keys are not checked.
-                if let TxnWrite::Put { options, .. } = write
-                    && options.origin.is_none()
-                    && let Some(lease) = options.lease
-                {
-                    let at = leases.entry(lease.id).or_insert(commit.start_ts());
-                    *at = lease.exists_at.max(*at);
-                }
-            }
-
-            for (lease, at) in leases {
-                let reply = client
-                    .connection()
-                    .lease_request(lease, What::ExistsAtTs(at.0))
-                    .await?;
-                if reply.leases.is_empty() {
-                    return Err(missing_lease_error(&client, lease, at).await);
-                }
-                let key = lease_keys::lease_record(lease);
-                // A read alone would abort the transaction if the record was written after the start timestamp. If the
-                // key also has a condition, the shard checks the condition instead, and the read only locks the key.
-                if at > commit.start_ts() {
-                    let expect = Expect::CommitTs(Timestamp(reply.ts));
-                    commit.part.conditions.push(Condition {
-                        key: key.clone(),
-                        expect,
-                    });
-                }
-                commit.part.reads.push(key);
-            }
+            let leases = commits::written_leases(&commit);
+            commits::require_leases(&client, &mut commit, leases).await?;
             add_attachments(&mut commit.part);
             commit.normalise_internal()
         })

@@ -15,6 +15,8 @@
 //! waits until the earlier log entries are applied. The evaluator itself checks each write after the registration.
 //!
 //! A key can also disappear without a write, by expiring. So a validation also finds the earliest expiry in the ranges.
+//!
+//! The ranges that a transaction deletes under an overwrite guard are validated in the same way, but only for newer values.
 
 use std::sync::{Arc, Weak};
 
@@ -23,18 +25,86 @@ use parking_lot::Mutex;
 
 use crate::expiry::after_start;
 use kvorum_rows::engine::View;
-use kvorum_rows::mvcc::VersionSummary;
+use kvorum_rows::mvcc::{VersionRow, VersionSummary};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Direction, KeyRange, Result, Timestamp};
+use kvorum_types::{AbortReason, Direction, KeyRange, Operation, Result, Timestamp, TxnPart};
+
+/// The changes in a range that abort a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RangeCheck {
+    /// Each write, deletion and expiry after this start timestamp. It must not be below the safe point, because tombstones
+    /// might then be missing.
+    Unchanged(Timestamp),
+    /// The values that were written after the timestamp of this overwrite guard.
+    NoNewerValues(Timestamp),
+}
+
+impl RangeCheck {
+    /// Returns the ranges that a shard must validate for a part, and their check.
+    pub fn of(part: &TxnPart, start_ts: Timestamp) -> (&[KeyRange], Self) {
+        // A part with deleted ranges has no reads.
+        match part.overwrite_guard() {
+            Some(ts) if !part.deletions.is_empty() => (&part.deletions, Self::NoNewerValues(ts)),
+            _ => (&part.ranges, Self::Unchanged(start_ts)),
+        }
+    }
+
+    fn of_operation(operation: &Operation, start_ts: Timestamp) -> (&[KeyRange], Self) {
+        match operation.txn_part() {
+            Some(part) => Self::of(part, start_ts),
+            None => (&[], Self::Unchanged(start_ts)),
+        }
+    }
+
+    fn timestamp(self) -> Timestamp {
+        let (Self::Unchanged(ts) | Self::NoNewerValues(ts)) = self;
+        ts
+    }
+
+    /// Checks a row of the family `current`. Lowers `expires_at` to its expiry, if that would be a change.
+    fn find_change(
+        self,
+        key: &Bytes,
+        raw: &Bytes,
+        expires_at: &mut Option<Timestamp>,
+    ) -> Result<Option<AbortReason>> {
+        let VersionSummary {
+            commit_ts, expiry, ..
+        } = VersionSummary::of(raw)?;
+        if commit_ts <= self.timestamp() {
+            if let Self::Unchanged(start_ts) = self {
+                *expires_at = Timestamp::earlier(*expires_at, after_start(expiry, start_ts));
+            }
+            return Ok(None);
+        }
+        Ok(match self {
+            Self::Unchanged(_) => Some(AbortReason::Changed {
+                key: key.clone(),
+                commit_ts,
+            }),
+            Self::NoNewerValues(ts) => newer_value(key, &VersionRow::decode(raw.clone())?, ts),
+        })
+    }
+}
+
+/// Returns a conflict if the current version `row` of a key is a value that was written after `ts`. Like all conditions,
+/// this uses the timestamp that reads report.
+pub(super) fn newer_value(key: &Bytes, row: &VersionRow, ts: Timestamp) -> Option<AbortReason> {
+    let commit_ts = row.record_without_value()?.commit_ts;
+    (commit_ts > ts).then(|| AbortReason::Changed {
+        key: key.clone(),
+        commit_ts,
+    })
+}
 
 /// Checks that no key in some ranges has changed since the start of a transaction.
 #[derive(Debug)]
 pub struct RangeValidation {
     /// Sorted, and without overlaps.
     ranges: Vec<KeyRange>,
-    start_ts: Timestamp,
+    check: RangeCheck,
     progress: Mutex<ValidationProgress>,
-    /// The first expiry among the keys that were checked, and that existed at `start_ts`.
+    /// The first expiry that `check` counts as a change.
     expires_at: Mutex<Option<Timestamp>>,
 }
 
@@ -47,50 +117,49 @@ pub(super) enum ValidationProgress {
     Paused(Bytes),
 }
 
-/// Searches the keys from `from` on for one that was written or deleted after `start_ts`. Reads at most `max_rows`
-/// rows. `start_ts` must not be below the safe point, because tombstones might then be missing. Lowers `expires_at` to
-/// the expiries of the keys that existed at `start_ts`.
+/// Searches the keys from `from` on for a change. Reads at most `max_rows` rows. Lowers `expires_at` to the first expiry
+/// that would be a change.
 pub(super) fn validate_rows(
     view: &dyn View,
     ranges: &[KeyRange],
     from: &Bytes,
-    start_ts: Timestamp,
+    check: RangeCheck,
     max_rows: usize,
     expires_at: &mut Option<Timestamp>,
 ) -> Result<ValidationProgress> {
     let rest = KeyRange::new(from.clone(), None);
     let ranges = ranges.iter().filter_map(|range| range.intersect(&rest));
-    let rows = ranges.flat_map(|range| view.scan_current(&range, Direction::Forward, start_ts));
+    let at = check.timestamp();
+    let rows = ranges.flat_map(|range| view.scan_current(&range, Direction::Forward, at));
     for (number, row) in rows.enumerate() {
         let (key, raw) = row?;
         if number == max_rows {
             return Ok(ValidationProgress::Paused(key));
         }
-        let VersionSummary {
-            commit_ts, expiry, ..
-        } = VersionSummary::of(&raw)?;
-        if commit_ts > start_ts {
-            return Ok(ValidationProgress::Changed(AbortReason::Changed {
-                key,
-                commit_ts,
-            }));
+        if let Some(change) = check.find_change(&key, &raw, expires_at)? {
+            return Ok(ValidationProgress::Changed(change));
         }
-        *expires_at = Timestamp::earlier(*expires_at, after_start(expiry, start_ts));
     }
     Ok(ValidationProgress::Unchanged)
 }
 
 impl RangeValidation {
-    /// Creates a validation of the ranges that a transaction has read at `start_ts`. Pass it to the evaluator with the
-    /// transaction's command. The evaluator stops checking writes for it when it is dropped.
-    pub fn new(ranges: &[KeyRange], start_ts: Timestamp) -> Arc<Self> {
+    /// Creates the validation for a command of a transaction that has started at `start_ts`. Pass it to the evaluator with
+    /// this command. The evaluator stops checking writes for it when it is dropped.
+    pub fn new(operation: &Operation, start_ts: Timestamp) -> Arc<Self> {
+        let (ranges, check) = RangeCheck::of_operation(operation, start_ts);
         let progress = Mutex::new(ValidationProgress::Paused(Bytes::new()));
         Arc::new(Self {
             ranges: ranges.to_vec(),
-            start_ts,
+            check,
             progress,
             expires_at: Mutex::default(),
         })
+    }
+
+    /// Returns whether [`new`](Self::new) would create a validation of the same ranges, with the same check.
+    pub fn is_for(&self, operation: &Operation, start_ts: Timestamp) -> bool {
+        RangeCheck::of_operation(operation, start_ts) == (&self.ranges[..], self.check)
     }
 
     /// Reads the next `max_rows` rows, and returns whether the validation is complete. `view` must contain all entries
@@ -108,7 +177,7 @@ impl RangeValidation {
             view,
             &self.ranges,
             &next,
-            self.start_ts,
+            self.check,
             max_rows,
             &mut expires_at,
         )?;
@@ -148,15 +217,10 @@ impl RangeValidation {
             return Ok(());
         }
 
-        let VersionSummary {
-            commit_ts, expiry, ..
-        } = VersionSummary::of(raw)?;
-        self.record_expiry(after_start(expiry, self.start_ts));
-        if commit_ts > self.start_ts {
-            let reason = AbortReason::Changed {
-                key: key.clone(),
-                commit_ts,
-            };
+        let change = self
+            .check
+            .find_change(key, raw, &mut self.expires_at.lock())?;
+        if let Some(reason) = change {
             self.record(ValidationProgress::Changed(reason));
         }
         Ok(())

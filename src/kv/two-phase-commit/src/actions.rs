@@ -113,11 +113,33 @@ pub enum TxnResult {
     Committed { commit_ts: Timestamp },
     /// The transaction had no effect. Retrying the same commit cannot change that.
     Aborted { reason: AbortReason },
+    /// The transaction had no effect, like an aborted one. The driver needs a new timestamp to determine the reason.
+    AdditionFailed(FailedAddition),
     /// The commit request is invalid and had no effect. Retrying it cannot change that.
     Refused(Refusal),
     /// The commit request is so old that the shards can no longer determine whether an earlier attempt
     /// succeeded (rule R7).
     Undetermined,
+}
+
+/// A counter's refusal in one shard, for a transaction that depends on an expiring key in another one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FailedAddition {
+    pub(super) refusal: Box<Refusal>,
+    pub(super) expires_at: Timestamp,
+}
+
+impl FailedAddition {
+    /// Returns the reason for the abort. A refusal has no timestamp, so it is final only if the key has still not expired at
+    /// `now`, which must have been issued after this result (rule R19).
+    pub fn reason_at(self, now: Timestamp) -> AbortReason {
+        let at = self.expires_at;
+        if now < at {
+            AbortReason::Counter(self.refusal)
+        } else {
+            AbortReason::Expired { at }
+        }
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -19,6 +19,17 @@
 //! Once the transaction is committed or must be aborted, all further steps are shared with recovery (see
 //! [`completion`](super::completion)).
 //!
+//! A conflict aborts the transaction at once. A counter's refusal is final for the client, so the coordinator first
+//! makes sure that it doesn't rest on an outdated read in another shard (rule R19):
+//!
+//! ```text
+//! Prepare to the others -> one refuses a counter -> wait for all -> Prepare to the primary's shard -> Abort -> ack
+//! ```
+//!
+//! If no shard has a conflict, all reads were valid at the time of the first refusal. A shard that has answered later has
+//! validated its reads up to then. One that has answered earlier still held its locks. They are released only after an abort
+//! at the primary key, and one of these prepares would have found that abort, or the rollback marker that has led to it.
+//!
 //! A *part* is the reads and writes of the transaction in one shard. A prepared shard replies with a *window*: the
 //! commit timestamps that it allows, from its prepare timestamp until the first expiry of a key that was read.
 //! A *rollback marker* is a row that makes a later prepare of its key fail. The numbered rules, such as R7, are in
@@ -28,7 +39,9 @@
 
 use std::collections::BTreeMap;
 
-use super::actions::{CallId, TxnAction, TxnEvent, TxnResult};
+use bytes::Bytes;
+
+use super::actions::{CallId, FailedAddition, TxnAction, TxnEvent, TxnResult};
 use super::commit::{CommitPath, TxnCommit};
 use super::completion::{self, Completion};
 use super::shard_ranges::ShardRanges;
@@ -66,15 +79,31 @@ enum Phase {
 struct Participants {
     /// The participants to which a prepare was sent, including those that have not replied yet.
     prepared: BTreeMap<CallId, ParticipantState>,
-    /// With "primary last", the part in the shard of the primary key. It is committed without being prepared.
+    /// With "primary last", the part in the shard of the primary key. It is prepared only after a counter's refusal.
     last: Option<TxnPart>,
 }
 
 #[derive(Clone, Debug)]
 struct ParticipantState {
     part: TxnPart,
-    /// `None` until the part is prepared.
-    window: Option<CommitWindow>,
+    vote: Option<Vote>,
+}
+
+/// The answer to a prepare that has found no conflict.
+#[derive(Clone, Debug)]
+enum Vote {
+    Prepared(CommitWindow),
+    /// The reads of the part were valid, but a counter has refused its addition. The part holds no locks.
+    CounterRefused(Box<Refusal>),
+}
+
+impl ParticipantState {
+    fn window(&self) -> Option<CommitWindow> {
+        match self.vote {
+            Some(Vote::Prepared(window)) => Some(window),
+            Some(Vote::CounterRefused(_)) | None => None,
+        }
+    }
 }
 
 /// What the coordinator knows when it aborts.
@@ -114,10 +143,10 @@ impl Coordinator {
             .expect("a normalised transaction writes a key")
             .clone();
         let path = commit.path();
-        let deletions = std::mem::take(&mut commit.part.deletions);
+        let deleted = commit.part.take_deletions();
 
         let mut completion = Completion::new(primary.clone(), shards);
-        completion.deletions = deletions.clone();
+        completion.deletions = deleted.deletions.clone();
         let mut coordinator = Self {
             commit,
             path,
@@ -129,12 +158,8 @@ impl Coordinator {
         let mut actions = Vec::new();
 
         // Deleted ranges are locked before all other keys (rule R12).
-        if !deletions.is_empty() {
+        if !deleted.deletions.is_empty() {
             coordinator.phase = Phase::LockingDeletions;
-            let deleted = TxnPart {
-                deletions,
-                ..TxnPart::default()
-            };
             let parts = coordinator.completion.shards.split_part(&deleted);
             coordinator.send_prepares(parts, &mut actions);
             return (coordinator, actions);
@@ -222,7 +247,9 @@ impl Coordinator {
     /// Handles the outcome of a `Prepare` or `CommitPrimary` command.
     fn on_prepare_outcome(&mut self, call: CallId, outcome: Outcome, actions: &mut Vec<TxnAction>) {
         match outcome {
-            Outcome::Txn(TxnOutcome::Prepared(window)) => self.on_prepared(call, window, actions),
+            Outcome::Txn(TxnOutcome::Prepared(window)) => {
+                self.on_vote(call, Vote::Prepared(window), actions)
+            }
             // The transaction was committed by `CommitPrimary`, by another coordinator or by a recovery.
             Outcome::Txn(TxnOutcome::Committed { commit_ts }) => {
                 let mut spans = self.lock_spans();
@@ -249,11 +276,16 @@ impl Coordinator {
                     .get(&call)
                     .and_then(|participant| participant.part.span());
                 self.completion.unlocked.extend(span);
-                self.abort(
-                    CommitChance::Impossible,
-                    TxnResult::Aborted { reason },
-                    actions,
-                );
+                match reason {
+                    AbortReason::Counter(refusal) => {
+                        self.on_vote(call, Vote::CounterRefused(refusal), actions)
+                    }
+                    reason => self.abort(
+                        CommitChance::Impossible,
+                        TxnResult::Aborted { reason },
+                        actions,
+                    ),
+                }
             }
             // An earlier attempt of this prepare may have succeeded, so the transaction may be committed in
             // spite of this refusal.
@@ -272,30 +304,35 @@ impl Coordinator {
         }
     }
 
-    fn on_prepared(&mut self, call: CallId, window: CommitWindow, actions: &mut Vec<TxnAction>) {
+    fn on_vote(&mut self, call: CallId, vote: Vote, actions: &mut Vec<TxnAction>) {
         if let Some(participant) = self.participants.prepared.get_mut(&call) {
-            participant.window = Some(window);
+            participant.vote = Some(vote);
         }
         self.completion.calls.remove(call);
-        self.continue_if_prepared(actions);
+        self.continue_if_all_voted(actions);
     }
 
-    /// Takes the next step of the commit, once all participants are prepared.
-    fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
+    /// Takes the next step of the commit, once all participants have voted.
+    fn continue_if_all_voted(&mut self, actions: &mut Vec<TxnAction>) {
         let mut windows = Vec::with_capacity(self.participants.prepared.len());
+        let mut refusals = Vec::new();
         for participant in self.participants.prepared.values() {
-            let Some(window) = participant.window else {
-                return;
-            };
-            windows.push(window);
+            match &participant.vote {
+                Some(Vote::Prepared(window)) => windows.push(*window),
+                Some(Vote::CounterRefused(refusal)) => refusals.push(refusal),
+                None => return,
+            }
         }
+        // A single shard reports the smallest key, too.
+        refusals.sort_by(|a, b| a.counter_key().cmp(&b.counter_key()));
+        let refusal = refusals.first().copied().cloned();
 
         // So far, only the deleted ranges are locked. Prepare the reads and writes.
         if self.phase == Phase::LockingDeletions {
             self.phase = Phase::Preparing;
             let parts = self.completion.shards.split_part(&self.commit.part);
             self.send_prepares(parts, actions);
-            return self.continue_if_prepared(actions);
+            return self.continue_if_all_voted(actions);
         }
 
         // The commit timestamp must lie in the windows of all participants.
@@ -304,9 +341,13 @@ impl Coordinator {
             window = Some(completion::narrow(window, *other));
         }
 
+        let expires_at = window.and_then(|window| window.expires_at);
+        if let Some(refusal) = refusal {
+            return self.confirm_refusal(refusal, expires_at, actions);
+        }
+
         // With "primary last", the shard of the primary key decides.
         if let Some(last) = self.participants.last.clone() {
-            let expires_at = window.and_then(|window| window.expires_at);
             return self.commit_primary(last, expires_at, actions);
         }
 
@@ -332,6 +373,29 @@ impl Coordinator {
         self.completion.decide(commit_ts, actions);
     }
 
+    /// Aborts the transaction because of a counter's refusal, once the shard of the primary key has validated its part too.
+    fn confirm_refusal(
+        &mut self,
+        refusal: Box<Refusal>,
+        expires_at: Option<Timestamp>,
+        actions: &mut Vec<TxnAction>,
+    ) {
+        if let Some(last) = self.participants.last.take() {
+            // Without a STAGING record, these locks can't commit the transaction.
+            return self.send_prepare(last, None, actions);
+        }
+        let result = match expires_at {
+            Some(expires_at) => TxnResult::AdditionFailed(FailedAddition {
+                refusal,
+                expires_at,
+            }),
+            None => TxnResult::Aborted {
+                reason: AbortReason::Counter(refusal),
+            },
+        };
+        self.abort(CommitChance::Impossible, result, actions);
+    }
+
     /// Commits the transaction in the shard of the primary key, after all other shards have been prepared.
     fn commit_primary(
         &mut self,
@@ -353,7 +417,7 @@ impl Coordinator {
             .values()
             .filter(|participant| !participant.part.writes.is_empty());
         let after = writers
-            .filter_map(|participant| Some(participant.window?.prepare_ts))
+            .filter_map(|participant| Some(participant.window()?.prepare_ts))
             .max();
         let after = after.unwrap_or(self.commit.start_ts());
         let prepared = PreparedShards {
@@ -416,19 +480,28 @@ impl Coordinator {
 
             // The shard of the primary key stores all keys in the STAGING record.
             let listed = has_primary.then(|| self.commit.part.keys());
-            let first_range_start = part.all_ranges().next().map(|range| &range.start);
-            let to = part.first_key().or(first_range_start);
-            let to = to.expect("each part has a key or a range").clone();
-            let command = TxnCommand::Prepare {
-                primary: self.completion.primary.clone(),
-                part: part.clone(),
-                listed,
-            };
-            let call = self.completion.calls.send(&to, command, actions);
-            self.participants
-                .prepared
-                .insert(call, ParticipantState { part, window: None });
+            self.send_prepare(part, listed, actions);
         }
+    }
+
+    fn send_prepare(
+        &mut self,
+        part: TxnPart,
+        listed: Option<Vec<Bytes>>,
+        actions: &mut Vec<TxnAction>,
+    ) {
+        let first_range_start = part.all_ranges().next().map(|range| &range.start);
+        let to = part.first_key().or(first_range_start);
+        let to = to.expect("each part has a key or a range").clone();
+        let command = TxnCommand::Prepare {
+            primary: self.completion.primary.clone(),
+            part: part.clone(),
+            listed,
+        };
+        let call = self.completion.calls.send(&to, command, actions);
+        self.participants
+            .prepared
+            .insert(call, ParticipantState { part, vote: None });
     }
 
     /// Handles a call that was sent to the wrong shard: splits its part of the transaction at the current
@@ -468,7 +541,7 @@ impl Coordinator {
             return self.participants.last.as_ref();
         }
         match self.participants.prepared.get(&call) {
-            Some(ParticipantState { part, window: None }) => Some(part),
+            Some(ParticipantState { part, vote: None }) => Some(part),
             _ => None,
         }
     }

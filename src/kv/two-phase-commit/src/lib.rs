@@ -35,7 +35,7 @@ mod shard_ranges;
 #[cfg(test)]
 mod tests;
 
-pub use actions::{CallId, TxnAction, TxnEvent, TxnResult};
+pub use actions::{CallId, FailedAddition, TxnAction, TxnEvent, TxnResult};
 pub use commit::{CommitPath, TxnCommit};
 pub use coordinator::Coordinator;
 pub use lock_resolver::{LockResolution, LockResolver};

@@ -10,24 +10,31 @@ use kvorum_access::AccessLevel;
 use kvorum_client::Client;
 use kvorum_protocol::lease::SHARED_OWNER;
 use kvorum_protocol::v1::lease_request::What;
-use kvorum_types::{ErrorKind, KeyRange, Result, limits};
+use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp, limits};
 
 /// Checks that a user may write `keys` with the lease `id`. `client` must have all permissions.
 ///
 /// The user must own the lease or, if it has no owner, be allowed to write all its keys. A key that already has the lease
 /// may always keep it. A lease that doesn't exist passes this check, and fails the commit.
+///
+/// `read_ts` is the start timestamp of a commit that conflicts if one of the keys has changed since then. Without it, the
+/// current leases of the keys count.
 pub async fn check_attachment(
     client: &Client,
     user: &UserPermissions,
     id: u64,
     keys: &[Bytes],
+    read_ts: Option<Timestamp>,
 ) -> Result<()> {
     let denial = match check_lease(client, user, id).await {
         Err(error) if error.kind == ErrorKind::Denied => error,
         result => return result,
     };
 
-    let at = client.timestamp().await?;
+    let at = match read_ts {
+        Some(at) => at,
+        None => client.timestamp().await?,
+    };
     let mut rest = keys;
     while !rest.is_empty() {
         let connection = client.connection();

@@ -192,9 +192,14 @@ pub(super) async fn check_and_confirm(
         return at_start;
     }
 
-    // Check again at a new timestamp. If the violation still exists, `?` returns it.
+    // Check again at a new timestamp, which may find another violation. The reads of a transaction may be outdated
+    // by then, so it gets the violation in its own snapshot (rule R19).
+    let has_reads = commit.part.has_reads();
     commit.id.seen_ts = router.host()?.context.timestamps.take(1).await?;
-    check(router, commit, rules, deadline).await?;
+    match check(router, commit, rules, deadline).await {
+        Err(error) if has_reads && error.conflict.is_some() => return at_start,
+        at_present => drop(at_present?),
+    }
 
     // The violation is gone. The transaction still can't commit, because it is invalid in its own snapshot.
     Err(convert::abort_to_error(&AbortReason::ConstraintChanged))

@@ -121,7 +121,7 @@ async fn commit_checked(
     let was_sent = match attempt.await {
         Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
-            return to_reply(TxnResult::Aborted { reason });
+            return to_reply(router, TxnResult::Aborted { reason }).await;
         }
         // The leader has refused to propose the command, and would refuse it again.
         Some(Err(error)) if error.disk_full => return Err(error),
@@ -141,7 +141,7 @@ async fn commit_checked(
     // The coordinator runs in the driver, so it continues if this future is dropped.
     let result = start_coordinator(host, commit, &shards, deadlines, memory, span);
     match tokio::time::timeout_at(deadlines.reply, result).await {
-        Ok(Ok(result)) => to_reply(result),
+        Ok(Ok(result)) => to_reply(router, result).await,
         // The driver has dropped the coordinator, or the deadline has passed.
         Ok(Err(_)) | Err(_) => Err(unknown_outcome()),
     }
@@ -230,7 +230,9 @@ fn start_coordinator(
         commit.may_defer_cleanup() && !is_large && leads_primary(&host.context, &commit);
 
     // A range may contain any number of rows, and its shard checks them all before it prepares.
-    let may_be_slow = is_large || !commit.part.ranges.is_empty();
+    let part = &commit.part;
+    let guards_ranges = !part.deletions.is_empty() && part.overwrite_guard().is_some();
+    let may_be_slow = is_large || !part.ranges.is_empty() || guards_ranges;
     let slow_commit = if may_be_slow {
         SlowCommit::register(&host, txn)
     } else {
@@ -324,10 +326,15 @@ fn spans(commit: &TxnCommit) -> Vec<KeyRange> {
     keys.chain(commit.part.all_ranges().cloned()).collect()
 }
 
-fn to_reply(result: TxnResult) -> Result<Timestamp> {
+async fn to_reply(router: &TxnRouter, result: TxnResult) -> Result<Timestamp> {
     let outcome = match result {
         TxnResult::Committed { commit_ts } => return Ok(commit_ts),
         TxnResult::Aborted { reason } => Outcome::Txn(TxnOutcome::Aborted { reason }),
+        TxnResult::AdditionFailed(failed) => {
+            let timestamps = router.host()?.context.timestamps.clone();
+            let reason = failed.reason_at(Box::pin(timestamps.take(1)).await?);
+            Outcome::Txn(TxnOutcome::Aborted { reason })
+        }
         TxnResult::Refused(refusal) => Outcome::Refused(refusal),
         TxnResult::Undetermined => {
             return Err(Error::undetermined(format!(

@@ -1,4 +1,5 @@
-//! Another client writes to the target cluster at each step of a sink's batch, and its row survives.
+//! Another client writes to the target cluster at each step of a sink's batch, and its row survives. Expiries in the target
+//! neither stall a batch nor divide it.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -9,13 +10,14 @@ use std::time::Duration;
 use kvorum::client::sink::{
     ClusterTarget, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait,
 };
-use kvorum::client::{Batch, ScanOptions};
+use kvorum::client::{Batch, ChangeEvent, ScanOptions, Since, SubscribeOptions};
 use kvorum::types::limits::MAX_TXN_KEYS;
 use kvorum::{Client, Result};
 
 use super::{NAME, Replica, put_all};
+use crate::changes::read_until;
 use crate::incidents::require;
-use crate::support::{Cluster, TIMEOUT, eventually};
+use crate::support::{Cluster, Process, TIMEOUT, connect_client, eventually};
 
 const CONTESTED: &str = "row/00007";
 const FOREIGN_VALUE: i64 = -1;
@@ -161,40 +163,108 @@ async fn a_deleted_range_deletes_no_foreign_row() -> Result<()> {
     Ok(())
 }
 
-async fn copy_deletion_of_expiring_keys(delete: impl AsyncFn(&Client) -> Result<()>) -> Result<()> {
+/// Copies a change of `count` keys while one of them expires in the copy every 10 ms. Returns the copy, and the number of
+/// its transactions with other changes than expiries.
+async fn copy_change_of_expiring_keys(
+    count: usize,
+    change: impl AsyncFn(&Client) -> Result<()>,
+) -> Result<(Replica, usize)> {
     let (source, client, replica) = copied(0).await;
-    // A key expires every 10 ms, for longer than the test waits.
-    for first in (0..14_000).step_by(500) {
+    for first in (0..count).step_by(500) {
         let mut batch = Batch::new();
         for (number, key) in (first..).zip(keys(first..first + 500)) {
-            let ttl = Duration::from_millis(2_000 + 10 * number as u64);
+            let ttl = Duration::from_millis(1 + 10 * number as u64);
             batch = batch.then_put_with_expiry(key, "1", ttl);
         }
         client.batch(batch).await?;
     }
     replica.sink(&source, "run --once", 0).await;
-    delete(&client).await?;
+    let target = replica.client();
+    let since = Since::Timestamp(target.timestamp().await?);
+    change(&client).await?;
     let copy = replica.sink(&source, "run --once", 0);
     tokio::time::timeout(Duration::from_secs(60), copy)
         .await
-        .expect("the range is deleted");
-    assert_eq!(replica.rows().await.len(), 0);
+        .expect("the change is copied");
+
+    let mut changes = target.subscribe(SubscribeOptions::prefix("row/").since(since))?;
+    let events = read_until(&mut changes, target.timestamp().await?).await;
+    let copied = events.iter().filter(|delivery| match &delivery.event {
+        ChangeEvent::Changes(txn) => txn.changes.iter().any(|change| !change.is_expiry()),
+        _ => false,
+    });
+    let transactions = copied.count();
+    drop(changes);
+    Ok((replica, transactions))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_are_extended_although_their_copies_keep_expiring() -> Result<()> {
+    const COUNT: usize = 5_000;
+    let (replica, transactions) = copy_change_of_expiring_keys(COUNT, async |client| {
+        put_all(client, keys(0..COUNT), "2").await;
+        Ok(())
+    })
+    .await?;
+    assert_eq!(transactions, 1);
+    assert_eq!(replica.sum().await, 2 * COUNT as i64);
+    let last = replica.client().get("row/04999").await?;
+    assert_eq!(
+        last.map(|record| record.version),
+        Some(2),
+        "it has never expired"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
-async fn a_range_is_deleted_although_its_keys_keep_expiring() -> Result<()> {
-    copy_deletion_of_expiring_keys(async |client| {
+async fn a_range_is_deleted_atomically_although_its_keys_keep_expiring() -> Result<()> {
+    let (replica, transactions) = copy_change_of_expiring_keys(14_000, async |client| {
         let deleted = client.transact(async |txn| txn.delete_prefix("row/"));
         deleted.await.map(drop)
     })
-    .await
+    .await?;
+    assert_eq!((replica.rows().await.len(), transactions), (0, 1));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn batches_are_deleted_although_their_keys_keep_expiring() -> Result<()> {
-    copy_deletion_of_expiring_keys(async |client| client.delete_prefix("row/").await.map(drop))
-        .await
+    let delete = async |client: &Client| client.delete_prefix("row/").await.map(drop);
+    let (replica, _) = copy_change_of_expiring_keys(14_000, delete).await?;
+    assert_eq!(replica.rows().await.len(), 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_without_overwrite_guards_gets_no_rows_until_it_is_upgraded() -> Result<()> {
+    let source = Cluster::start_single().await;
+    let client = source.client().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut node = Process::new(dir.path(), "target");
+    node.start_with(&[("KVORUM_MAX_CLUSTER_VERSION", "4")]);
+    node.wait_state("serving").await;
+
+    let written = client.put("row/1", "1").await?.commit_ts;
+    let builder = Client::builder().endpoints([&node.grpc]);
+    let target = ClusterTarget::new(builder.deadline(Duration::from_secs(1)));
+    let sink = client.sink(NAME, Box::new(target)).start()?;
+    eventually("the sink names the version", async || {
+        let error = format!("{:?}", sink.status().retry_error);
+        require(error.contains("needs cluster version 5"), error)
+    })
+    .await;
+    assert_eq!(connect_client([&node.grpc]).await.get("row/1").await?, None);
+
+    node.kill();
+    node.start();
+    sink.wait_for(written, TIMEOUT).await?;
+    assert_eq!(
+        connect_client([&node.grpc]).await.counter("row/1").await?,
+        1
+    );
+    sink.stop().await;
+    Ok(())
 }

@@ -75,7 +75,7 @@ impl Txn {
     /// Like [`add`](Self::add), but the transaction writes nothing unless the sum is within `bounds`. The commit checks
     /// this against the newest value, so concurrent additions don't conflict.
     ///
-    /// A later put or deletion of the key replaces the addition with its bounds.
+    /// The bounds still apply if the transaction later puts or deletes the key, or adds to it again.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {

@@ -7,12 +7,15 @@
 //! | `add(k, 2)`, `add(k, 3)` | add 5 | the value at the start timestamp plus 5 |
 //! | `delete(k)`, `add(k, 4)` | put "4" | "4" |
 //! | `put(k, "7")`, `delete_range(k..)` | none, but the range is recorded | nothing |
+//!
+//! A write replaces the value of the earlier writes to its key, but not their [requirements](super::requirements).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::deleted_ranges::{self, DeletedRanges};
+use super::requirements::Requirements;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::counter::{self, CounterBounds};
@@ -157,9 +160,9 @@ struct ScanRead {
 pub(super) struct TxnBuffer {
     phase: TxnPhase,
     writes: BTreeMap<Bytes, BufferedWrite>,
-    /// For keys whose write is an addition: the stored values with which no bounded addition passes its bounds.
-    bounds: BTreeMap<Bytes, CounterBounds>,
-    /// A key in `writes` that is also in these ranges was written after their deletion.
+    /// Has only keys that are in `writes`.
+    requirements: Requirements,
+    /// A key in `writes` that is also in these ranges was written after their deletion, or has requirements.
     deleted: DeletedRanges,
     reads: BTreeSet<Bytes>,
     /// The number of keys that are in both `reads` and `writes`.
@@ -232,35 +235,7 @@ impl TxnBuffer {
 
     /// Buffers a write and combines it with the transaction's earlier writes to the key.
     pub(super) fn write(&mut self, key: &[u8], write: BufferedWrite) -> Result<()> {
-        self.check_writable(|| format!("write key {}", convert::printable(key)))?;
-        validate::key(key)?;
-        if let BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _) = &write {
-            validate::value(key, value)?;
-        }
-        let key = Bytes::copy_from_slice(key);
-        if write == BufferedWrite::Delete && self.deleted.contains(&key) {
-            // The range deletes the key, and need not be divided for it.
-            self.discard_write(&key);
-            return Ok(());
-        }
-        let write = match (self.own_write(&key), &write) {
-            (Some(before), BufferedWrite::Add(delta, expiry)) => {
-                before.plus(&key, *delta, *expiry)?
-            }
-            _ => write,
-        };
-        if !write.needs_base() {
-            self.bounds.remove(&key);
-        }
-        self.bytes += write.size_bytes();
-        match self.writes.insert(key.clone(), write) {
-            Some(before) => self.bytes -= before.size_bytes(),
-            None => {
-                self.bytes += key.len();
-                self.read_and_written += usize::from(self.reads.contains(&key));
-            }
-        }
-        self.check_limits()
+        self.write_within(key, write, None)
     }
 
     /// Buffers an addition whose sum must be within `bounds`. If the transaction has written the value itself, checks this
@@ -272,33 +247,87 @@ impl TxnBuffer {
         bounds: CounterBounds,
         expiry: Expiry,
     ) -> Result<()> {
-        let key = Bytes::copy_from_slice(key);
-        let allowed = bounds.before_adding(delta);
-        let stored_bounds = match self.own_write(&key) {
-            None => allowed,
-            Some(BufferedWrite::Add(earlier, _)) => allowed.before_adding(*earlier),
-            Some(own) => {
-                let record = apply_write(&key, Some(own), None)?;
-                let held = record.as_ref().map(|record| &*record.value);
-                allowed
-                    .check(&user_key(&key), held, delta)
-                    .map_err(|refusal| convert::refusal_to_error(&refusal))?;
-                return self.write(&key, BufferedWrite::Add(delta, expiry));
-            }
-        };
-
-        self.write(&key, BufferedWrite::Add(delta, expiry))?;
-        let combined = self.bounds.entry(key).or_insert(stored_bounds);
-        *combined = combined.intersect(stored_bounds);
-        Ok(())
+        self.write_within(key, BufferedWrite::Add(delta, expiry), Some(bounds))
     }
 
-    fn discard_write(&mut self, key: &Bytes) {
-        self.bounds.remove(key);
-        if let Some(write) = self.writes.remove(key) {
-            self.bytes -= key.len() + write.size_bytes();
-            self.read_and_written -= usize::from(self.reads.contains(key));
+    /// Only an addition has `bounds`.
+    fn write_within(
+        &mut self,
+        key: &[u8],
+        mut write: BufferedWrite,
+        bounds: Option<CounterBounds>,
+    ) -> Result<()> {
+        self.check_writable(|| format!("write key {}", convert::printable(key)))?;
+        validate::key(key)?;
+        if let BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _) = &write {
+            validate::value(key, value)?;
         }
+        let key = Bytes::copy_from_slice(key);
+        match write {
+            BufferedWrite::Delete if self.deleted.contains(&key) => {
+                self.delete_with_range(key);
+                return Ok(());
+            }
+            BufferedWrite::Add(delta, expiry) => write = self.add(&key, delta, bounds, expiry)?,
+            BufferedWrite::LeasedPut(_, lease) => self.requirements.add_lease(&key, lease),
+            BufferedWrite::Put(..) | BufferedWrite::Delete => {}
+        }
+        self.insert_write(key, write);
+        self.check_limits()
+    }
+
+    /// Returns the write of a key after an addition. If the sum depends on the stored value, leaves its check to the commit.
+    fn add(
+        &mut self,
+        key: &Bytes,
+        delta: i64,
+        bounds: Option<CounterBounds>,
+        expiry: Expiry,
+    ) -> Result<BufferedWrite> {
+        let (earlier, write) = match self.own_write(key) {
+            None => (0, BufferedWrite::Add(delta, expiry)),
+            Some(own @ BufferedWrite::Add(earlier, _)) => (*earlier, own.plus(key, delta, expiry)?),
+            Some(own) => {
+                if let Some(bounds) = bounds {
+                    let record = apply_write(key, Some(own), None)?;
+                    let held = record.as_ref().map(|record| &*record.value);
+                    bounds
+                        .before_adding(delta)
+                        .check(&user_key(key), held, delta)
+                        .map_err(|refusal| convert::refusal_to_error(&refusal))?;
+                }
+                return own.plus(key, delta, expiry);
+            }
+        };
+        self.requirements.add_addition(key, earlier, delta, bounds);
+        Ok(write)
+    }
+
+    fn insert_write(&mut self, key: Bytes, write: BufferedWrite) {
+        self.bytes += write.size_bytes();
+        match self.writes.insert(key.clone(), write) {
+            Some(before) => self.bytes -= before.size_bytes(),
+            None => {
+                self.bytes += key.len();
+                self.read_and_written += usize::from(self.reads.contains(&key));
+            }
+        }
+    }
+
+    /// Replaces the write of a key that a range deletes. The range is divided only for a key with requirements, because
+    /// a commit can check them only for written keys.
+    fn delete_with_range(&mut self, key: Bytes) {
+        if self.requirements.contains(&key) {
+            self.insert_write(key, BufferedWrite::Delete);
+        } else if let Some(write) = self.writes.remove(&key) {
+            self.bytes -= key.len() + write.size_bytes();
+            self.read_and_written -= usize::from(self.reads.contains(&key));
+        }
+    }
+
+    /// Returns the counters that the commit checks only against an overflow.
+    pub(super) fn overflow_checks(&self) -> Vec<Bytes> {
+        self.requirements.overflow_checks(&self.writes)
     }
 
     /// Buffers the deletion of a range, which replaces the transaction's earlier writes in it.
@@ -306,7 +335,7 @@ impl TxnBuffer {
         self.check_writable(|| "delete a range".into())?;
         deleted_ranges::check_bounds(&range)?;
         for (key, _) in self.writes_in(&range) {
-            self.discard_write(&key);
+            self.delete_with_range(key);
         }
         self.deleted.insert(range);
         Ok(())
@@ -323,9 +352,7 @@ impl TxnBuffer {
             return Ok(());
         };
         if self.writes.is_empty() {
-            self.bytes += first_key.len();
-            self.read_and_written += usize::from(self.reads.contains(&first_key));
-            self.writes.insert(first_key, BufferedWrite::Delete);
+            self.insert_write(first_key, BufferedWrite::Delete);
         }
         self.check_commit()
     }
@@ -456,7 +483,7 @@ impl TxnBuffer {
         if !deleted.is_empty() && ranges.len() + deleted.len() > limits::MAX_TXN_RANGES {
             return Err(Error::invalid(format!(
                 "the transaction deletes {} ranges and reads {}, but the limit is {} in total. Each key that is written \
-                 into a deleted range divides that range. Nothing was written: split the transaction, or delete single keys",
+                 into a deleted range divides that range, and so does an earlier addition or put with a lease. Nothing was written: split the transaction, or delete single keys",
                 deleted.len(),
                 ranges.len(),
                 limits::MAX_TXN_RANGES
@@ -464,7 +491,8 @@ impl TxnBuffer {
         }
         ranges.extend(deleted);
         validate::txn_counts(self.key_counts(), ranges.len())?;
-        validate::txn_bytes(self.bytes + ranges.iter().map(KeyRange::size_bytes).sum::<usize>())
+        let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
+        validate::txn_bytes(self.bytes + range_bytes + self.requirements.size_bytes(&self.writes))
     }
 
     /// Ends the transaction. Returns the commit request, without a start timestamp, or `None` if there is
@@ -480,7 +508,7 @@ impl TxnBuffer {
         let deleted = ended.deleted.around(ended.writes.keys());
         let Self {
             writes,
-            bounds,
+            requirements,
             reads,
             absent_values,
             commit,
@@ -488,12 +516,9 @@ impl TxnBuffer {
         } = ended;
         // A key in a scanned range needs no separate check.
         let is_unscanned = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
-        let condition = |(key, bounds): (Bytes, CounterBounds)| v1::Condition {
-            key,
-            expect: Some(convert::expect_to_proto(bounds.into())),
-        };
         Some(v1::CommitRequest {
-            conditions: bounds.into_iter().map(condition).collect(),
+            conditions: requirements.conditions(&writes),
+            replaced_puts: requirements.replaced_puts(&writes),
             read_keys: reads.into_iter().filter(is_unscanned).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes

@@ -1,7 +1,8 @@
 //! The ranges that a transaction deletes, and their form in a commit. This module does no I/O.
 //!
 //! A commit must write at least one key, and its deleted ranges must not contain a written key. So a range is divided
-//! at each key that is written after its deletion. Without any write, the first key is deleted by itself.
+//! at each key that is written after its deletion, or that has [requirements](super::requirements). Without any write,
+//! the first key is deleted by itself.
 //!
 //! | calls | writes of the commit | its deleted ranges |
 //! | --- | --- | --- |

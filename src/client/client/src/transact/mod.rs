@@ -15,6 +15,7 @@ mod deleted_ranges;
 mod lock_plan;
 mod lookup;
 mod reader;
+mod requirements;
 mod scan;
 mod skip_locked;
 mod snapshot;

@@ -256,7 +256,8 @@ impl Txn {
     /// be granted during the transaction.
     ///
     /// # Errors
-    /// As for [`put`](Self::put). If the lease doesn't exist, the commit fails with `Invalid`.
+    /// As for [`put`](Self::put). If the lease doesn't exist, the commit fails with `Invalid`, even if a later write
+    /// replaces this one.
     pub fn put_with_lease(
         &self,
         key: impl AsRef<[u8]>,
@@ -296,7 +297,7 @@ impl Txn {
     /// in the range. Later writes are kept, and later reads see only these.
     ///
     /// A transaction can read and delete 1,000 ranges in total. Each key that it writes into a deleted range divides
-    /// this range in two.
+    /// this range in two. So does each earlier addition or put with a lease in the range, because the commit still checks it.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
@@ -327,7 +328,7 @@ impl Txn {
     ///
     /// # Errors
     /// As for [`put`](Self::put). If the value is not a counter, or if the sum does not fit into 64 bits,
-    /// this call or the commit fails with `Invalid`.
+    /// this call or the commit fails with `Invalid`, even if a later write replaces this one.
     pub fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<()> {
         self.add_with_expiry(key, delta, Expiry::Never)
     }
@@ -428,6 +429,7 @@ impl Txn {
             return Err(error);
         }
         let (reads, writes) = self.inner.buffer.lock().keys();
+        let overflow_checks = self.inner.buffer.lock().overflow_checks();
         let mut commit = self.inner.buffer.lock().end();
         let bound_count = commit.as_ref().map_or(0, |commit| commit.conditions.len());
         let read_ts = reader.end(commit.as_mut(), &writes).await?;
@@ -478,7 +480,7 @@ impl Txn {
 
         match result {
             Err(error) if is_provisional => Err(after_provisional_read(error)),
-            result => result,
+            result => result.map_err(|error| as_overflow(error, &overflow_checks)),
         }
     }
 
@@ -505,10 +507,7 @@ impl Txn {
         until: Instant,
     ) -> Result<()> {
         let client = &self.inner.reader.client;
-        let has_leases = commit
-            .writes
-            .iter()
-            .any(|write| matches!(write.write, Some(v1::write::Write::LeasedPut(_))));
+        let has_leases = leased_puts(commit).next().is_some();
         let start_ts = match read_ts {
             Some(read_ts) => read_ts,
             // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
@@ -524,13 +523,43 @@ impl Txn {
         if read_ts.is_some() && has_leases {
             // The closure may have been granted the lease after its first read.
             let now = client.timestamp().await?;
-            for write in &mut commit.writes {
-                if let Some(v1::write::Write::LeasedPut(put)) = &mut write.write {
-                    put.lease_ts = now.0;
-                }
+            for put in leased_puts(commit) {
+                put.lease_ts = now.0;
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the puts with a lease, including the replaced ones.
+fn leased_puts(commit: &mut v1::CommitRequest) -> impl Iterator<Item = &mut v1::LeasedPut> {
+    let writes = commit.writes.iter_mut();
+    let written = writes.filter_map(|write| match &mut write.write {
+        Some(v1::write::Write::LeasedPut(put)) => Some(put),
+        _ => None,
+    });
+    written.chain(&mut commit.replaced_puts)
+}
+
+/// Reports an overflow instead of a passed bound, if the counter is among `keys`, whose additions have no bounds.
+fn as_overflow(error: Error, keys: &[Bytes]) -> Error {
+    match error.conflict.as_deref() {
+        Some(conflict @ Conflict { key: Some(key), .. })
+            if error.is_out_of_bounds() && keys.contains(key) =>
+        {
+            let message = format!(
+                "an addition to counter {} would exceed the range from {} to {}: nothing was written",
+                convert::printable(key),
+                i64::MIN,
+                i64::MAX
+            );
+            let conflict = Conflict {
+                reason: ConflictReason::Counter,
+                ..conflict.clone()
+            };
+            Error::conflict(message, conflict)
+        }
+        _ => error,
     }
 }
 

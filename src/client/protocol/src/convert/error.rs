@@ -77,6 +77,21 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
             i64::MIN,
             i64::MAX
         )),
+        // The additions cancel each other, or a later write has replaced them.
+        Refusal::OutOfBounds {
+            key,
+            value,
+            delta: 0,
+            bound,
+        } => Error::conflict(
+            format!(
+                "counter {} is {value}, but must be {} {bound}, or an addition would leave it beyond its bound: \
+                 nothing was written",
+                printable_internal(key),
+                if value < bound { "at least" } else { "at most" }
+            ),
+            conflict(ConflictReason::OutOfBounds, Some(key), None, true),
+        ),
         Refusal::OutOfBounds {
             key,
             value,
@@ -381,12 +396,11 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
         }
         AbortReason::Locked(lock) => locked(lock, true),
         AbortReason::Counter(refusal) => {
-            let key = match &**refusal {
-                Refusal::NotACounter { key } | Refusal::CounterOverflow { key, .. } => Some(key),
-                Refusal::OutOfBounds { .. } => return refusal_to_error(refusal),
-                _ => None,
-            };
             let error = refusal_to_error(refusal);
+            if error.is_out_of_bounds() {
+                return error;
+            }
+            let key = refusal.counter_key();
             Error::conflict(
                 error.message,
                 conflict(ConflictReason::Counter, key, None, true),

@@ -362,6 +362,7 @@ pub fn expect_from_proto(of: &[u8], expect: Option<v1::Expect>) -> Result<Expect
             min: bounds.min.unwrap_or(i64::MIN),
             max: bounds.max.unwrap_or(i64::MAX),
         }),
+        Some(Proto::NotWrittenAfter(ts)) => Ok(Expect::NotWrittenAfter(Timestamp(ts))),
         None => Err(Error::invalid("an expectation is empty")),
     }
 }
@@ -379,6 +380,7 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
             min: Some(min),
             max: Some(max),
         }),
+        Expect::NotWrittenAfter(ts) => Proto::NotWrittenAfter(ts.0),
     };
     v1::Expect {
         expect: Some(expect),

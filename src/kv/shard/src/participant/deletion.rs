@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::lock::{self, Access};
 use super::lock_row::{LockKind, StoredLock};
-use super::record;
+use super::{record, validate};
 use crate::context::CommandContext;
 use crate::tuning::DELETION_STEP_BYTES;
 use kvorum_rows::mvcc::{self, ScannedKey, Version};
@@ -29,7 +29,8 @@ use kvorum_types::{
 const ROWS_PER_KEY: usize = 5;
 const ROW_HEADER_BYTES: usize = 48;
 
-/// Locks ranges for their deletion. Nothing was read, so only the locks of other transactions can prevent this.
+/// Locks ranges for their deletion. Nothing was read, so only the locks of other transactions can prevent this, or a value
+/// that the transaction's overwrite guard protects. The new locks keep all further values out of the ranges.
 ///
 /// A repeated prepare keeps the existing locks, and locks only the keys between them. If it arrives after the
 /// commit, these new locks [delete nothing](StoredLock::deletes_at).
@@ -49,13 +50,18 @@ pub(super) fn prepare(
     }
 
     let is_offline = context.state.constraints.refuses_txn(part);
+    let reason = match context.excess {
+        // An earlier evaluation of this command has exceeded the largest budget.
+        Some(excess) => Some(AbortReason::OverBudget(excess)),
+        None => validate::find_changed_range(context, part, &mut None)?,
+    };
+    // Record the abort at the first range, so that a delayed copy of the prepare can't succeed (rule R8).
+    if let (Some(reason), Some(first)) = (reason, ranges.first()) {
+        return abort(context, first, reason);
+    }
+
     let mut missing = Vec::new();
     for range in ranges {
-        // An earlier evaluation of this command has exceeded the largest budget. Record the abort at the first range,
-        // so that a delayed copy of the prepare can't succeed (rule R8).
-        if let Some(excess) = context.excess {
-            return abort(context, range, AbortReason::OverBudget(excess));
-        }
         if let Some(lock) = lock::find_conflict(context, Access::Delete(range))? {
             if context.may_wait_for(lock.txn) {
                 return Ok(Outcome::Refused(Refusal::Locked(lock)));

@@ -20,6 +20,8 @@
 //! [optimistic concurrency control]: https://doi.org/10.1145/319566.319567
 //! [wait-die]: https://doi.org/10.1145/320251.320260
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::lock::{self, Access};
@@ -28,10 +30,11 @@ use crate::budget::Interruption;
 use crate::context::CommandContext;
 use crate::counter::{lifetime, stored_sum, stored_value};
 use crate::expiry::{after_start, of_row};
-use crate::range_validation::{ValidationProgress, validate_rows};
+use crate::range_validation::{RangeCheck, ValidationProgress, newer_value, validate_rows};
 use crate::single;
 use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec::keyspace;
 use kvorum_types::counter::{self, CounterBounds};
 use kvorum_types::{
     AbortReason, Condition, Expect, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite,
@@ -96,8 +99,8 @@ pub fn check(
 }
 
 /// Returns why the transaction must be aborted regardless of locks: it has exceeded the largest budget, one of its
-/// keys is offline, a constraint on its written keys has changed, or a key that it has read has changed since its
-/// start timestamp.
+/// keys is offline, a constraint on its written keys has changed, a key that it has read has changed since its
+/// start timestamp, or its overwrite guard has found a newer value.
 ///
 /// A deletion since the start timestamp is found by its tombstone. Garbage collection only removes tombstones up to the
 /// safe point, and a transaction that started before the safe point has already been refused as too old (rule R7).
@@ -126,7 +129,29 @@ fn find_abort_reason(
     if let Some(change) = find_changed_key(context, part, expires_at)? {
         return Ok(Some(change));
     }
+    if let Some(change) = find_guarded_value(context, part)? {
+        return Ok(Some(change));
+    }
     find_changed_range(context, part, expires_at)
+}
+
+/// Checks the written keys against the overwrite guard. An expiry can't make this check fail later.
+fn find_guarded_value(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+) -> Result<Option<AbortReason>> {
+    let Some(ts) = part.overwrite_guard() else {
+        return Ok(None);
+    };
+    let keys = part.writes.iter().map(TxnWrite::key);
+    for key in keys.filter(|key| key.first() == Some(&keyspace::USER)) {
+        if let Some(row) = context.current(key)?
+            && let Some(change) = newer_value(key, &row, ts)
+        {
+            return Ok(Some(change));
+        }
+    }
+    Ok(None)
 }
 
 /// Checks the single keys that the transaction has read, and lowers `expires_at` to their first expiry.
@@ -151,23 +176,24 @@ fn find_changed_key(
     Ok(None)
 }
 
-/// Checks the ranges that the transaction has read, and lowers `expires_at` to the first expiry of their keys.
+/// Checks the ranges that the transaction has read, and lowers `expires_at` to the first expiry of their keys. For a part
+/// with deleted ranges, checks these against the overwrite guard.
 ///
 /// At first, the command has no `validation`, and the rows are scanned here, up to a budget. If the ranges are too long
 /// for that, the scan pauses and the command is interrupted. The replica then scans them outside of the command, and
 /// submits the command again with the result in `validation`.
-fn find_changed_range(
+pub(super) fn find_changed_range(
     context: &CommandContext<'_, '_>,
     part: &TxnPart,
     expires_at: &mut Option<Timestamp>,
 ) -> Result<Option<AbortReason>> {
-    if part.ranges.is_empty() {
+    let (ranges, check) = RangeCheck::of(part, context.id.seen_ts);
+    if ranges.is_empty() {
         return Ok(None);
     }
 
     let view = context.view();
     let meter = context.meter;
-    let start_ts = context.id.seen_ts;
     let from_first_key = Bytes::new();
     let step = match context.validation {
         Some(validation) => {
@@ -178,9 +204,9 @@ fn find_changed_range(
         }
         None => validate_rows(
             view,
-            &part.ranges,
+            ranges,
             &from_first_key,
-            start_ts,
+            check,
             meter.budget().range_rows,
             expires_at,
         )?,
@@ -218,6 +244,8 @@ fn may_wait(context: &CommandContext<'_, '_>, access: Access<'_>, lock: &Lock) -
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become
 /// outdated, because the same command also locks or writes the key. If an addition or a condition fails, returns
 /// the reason. The keys must not be locked, because a lock may hide a committed value (rule R9).
+///
+/// A counter's refusal is final. So it is returned only if all other conditions hold, and for the smallest key (rule R19).
 fn stage_writes(
     context: &CommandContext<'_, '_>,
     part: &TxnPart,
@@ -229,9 +257,13 @@ fn stage_writes(
     let mut depend_on = |row: Option<&VersionRow>| {
         expires_at = Timestamp::earlier(expires_at, after_start(of_row(row), context.id.seen_ts));
     };
-    for Condition { key, expect } in &part.conditions {
+    let mut refusals = BTreeMap::new();
+    for Condition { key, expect } in part.key_conditions() {
         let row = context.current(key)?;
-        depend_on(row.as_ref());
+        // This condition still holds after the key has expired.
+        if !matches!(expect, Expect::NotWrittenAfter(_)) {
+            depend_on(row.as_ref());
+        }
         let existing = context.existing(row.as_ref())?;
         // Another attempt would find the same counter, so this is not a conflict.
         if let Expect::Counter { min, max } = *expect {
@@ -240,8 +272,7 @@ fn stage_writes(
             if let Err(refusal) = checked
                 && !bugs::on(Bug::CounterBoundIgnored)
             {
-                let reason = AbortReason::Counter(Box::new(refusal));
-                return Ok(ValidationResult::Aborted(reason));
+                refusals.insert(key, refusal);
             }
             continue;
         }
@@ -269,8 +300,7 @@ fn stage_writes(
             match stored_sum(key, existing, *delta) {
                 Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {
-                    let reason = AbortReason::Counter(Box::new(refusal));
-                    return Ok(ValidationResult::Aborted(reason));
+                    refusals.entry(key).or_insert(refusal);
                 }
             }
         }
@@ -280,7 +310,10 @@ fn stage_writes(
             metadata,
         });
     }
-    Ok(ValidationResult::Valid { staged, expires_at })
+    Ok(match refusals.pop_first() {
+        Some((_, refusal)) => ValidationResult::Aborted(AbortReason::Counter(Box::new(refusal))),
+        None => ValidationResult::Valid { staged, expires_at },
+    })
 }
 
 /// Returns the number that a transaction adds to a key.

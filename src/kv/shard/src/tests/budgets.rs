@@ -398,7 +398,7 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
         let first = leader.evaluate(&command);
         assert_eq!(first.results, [CommandResult::NeedsRangeValidation]);
         assert!(first.read_rows < CommandBudget::LARGEST.range_rows + 10);
-        let validation = RangeValidation::new(command.operation.read_ranges(), command.id.seen_ts);
+        let validation = RangeValidation::new(&command.operation, command.id.seen_ts);
         command.validation = Some(validation.clone());
         assert_eq!(leader.submit(&command), CommandResult::NeedsRangeValidation);
         while !validation
@@ -639,5 +639,76 @@ fn the_history_of_a_committed_deletion_can_be_discarded_after_each_small_step() 
         // No tombstone proves the commit any more, so a late prepare must be refused for its age.
         leader.submit(&prepare);
         assert_eq!(leader.state.counts, TxnCounts::default());
+    }
+}
+
+#[test]
+fn an_overwrite_guard_finds_each_newer_value_and_ignores_deletions_and_expiries() {
+    use kvorum_types::Condition;
+    use kvorum_types::codec::keyspace::user_key;
+
+    let key = |number: usize| user_key(&key(number));
+    let expires_at = Timestamp::from_ms(1);
+    let expiry = Expiry::from_unix_ms(expires_at.unix_ms());
+    let cases = [(None, None), (Some(key(4000)), None), (None, Some(key(9)))];
+    let cases = cases.iter().flat_map(|case| [(case, true), (case, false)]);
+    for ((written_before, written_during), deletes_range) in cases {
+        let mut leader = TestLeader::new();
+        let puts = |expiry| {
+            let put = |number| TxnWrite::expiring_put(key(number), Bytes::new(), expiry);
+            (0..5000).map(put).collect::<Vec<_>>()
+        };
+        leader.run(commit(Vec::new(), puts(expiry)));
+        let mut part = TxnPart::default();
+        part.conditions.push(Condition {
+            key: user_key(b""),
+            expect: Expect::NotWrittenAfter(leader.now),
+        });
+        if deletes_range {
+            part.deletions = vec![KeyRange::prefix(user_key(b"k"))];
+        } else {
+            part.writes = puts(Expiry::Never);
+        }
+        let mut command = leader.command(Operation::Txn(TxnCommand::Prepare {
+            primary: user_key(b"primary"),
+            part,
+            listed: None,
+        }));
+
+        leader.run(Operation::Delete { key: key(1) });
+        leader.now = expires_at;
+        let expire = |number| Operation::Expire {
+            keys: vec![key(number)],
+            now_unix_ms: expires_at.unix_ms(),
+        };
+        assert_eq!(leader.run(expire(2)), Outcome::Expired { deleted_keys: 1 });
+        // An empty value must not pass for a tombstone.
+        if let Some(key) = written_before {
+            leader.run(put(key.clone(), ""));
+        }
+        if deletes_range {
+            assert_eq!(leader.submit(&command), CommandResult::NeedsRangeValidation);
+            let validation = RangeValidation::new(&command.operation, command.id.seen_ts);
+            command.validation = Some(validation.clone());
+            assert_eq!(leader.submit(&command), CommandResult::NeedsRangeValidation);
+            let view = leader.engine.view();
+            while !validation.read_page(&*view, 1000).expect("reads") {}
+        }
+        leader.run(expire(3));
+        if let Some(key) = written_during {
+            leader.run(put(key.clone(), ""));
+        }
+
+        let refused = match leader.submit(&command) {
+            CommandResult::Outcome(Outcome::Txn(TxnOutcome::Prepared(window))) => {
+                assert_eq!(window.expires_at, None);
+                None
+            }
+            CommandResult::Outcome(Outcome::Txn(TxnOutcome::Aborted {
+                reason: AbortReason::Changed { key, .. },
+            })) => Some(key),
+            other => panic!("unexpected result: {other:?}"),
+        };
+        assert_eq!(refused, written_before.clone().or(written_during.clone()));
     }
 }

@@ -211,6 +211,7 @@ fn is_met(keys: &ModelKeys, key: &Bytes, expect: &Expect) -> bool {
         Expect::Value(value) | Expect::PermanentValue(value) => {
             held.map(|held| &held.value) == Some(value)
         }
+        Expect::NotWrittenAfter(ts) => held.is_none_or(|held| held.commit_ts <= *ts),
         Expect::Counter { min, max } => {
             let text = held.map_or("0".into(), |held| String::from_utf8_lossy(&held.value));
             text.parse()

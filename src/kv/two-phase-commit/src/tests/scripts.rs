@@ -189,6 +189,7 @@ fn show_result(result: &TxnResult) -> String {
             format!("aborted, {} has changed", show_key(key))
         }
         TxnResult::Aborted { reason } => format!("aborted, {reason:?}"),
+        TxnResult::AdditionFailed(failed) => format!("aborted, {failed:?}"),
         TxnResult::Refused(refusal) => format!("refused, {refusal:?}"),
         TxnResult::Undetermined => "undetermined".into(),
     }

@@ -15,7 +15,7 @@ use crate::tuning::{MAX_VALIDATIONS, VALIDATION_KEEP_TIME, VALIDATION_PAGE_ROWS}
 use kvorum_multiraft::Group;
 use kvorum_platform::task;
 use kvorum_shard::RangeValidation;
-use kvorum_types::{Error, KeyRange, Operation, RequestId, Result};
+use kvorum_types::{Error, Operation, RequestId, Result};
 
 pub struct RangeValidator {
     group: Arc<Group>,
@@ -25,7 +25,6 @@ pub struct RangeValidator {
 
 struct RunningValidation {
     id: RequestId,
-    ranges: Vec<KeyRange>,
     validation: Arc<RangeValidation>,
     /// Held by the attempt that uses the validation.
     user: Arc<tokio::sync::Mutex<()>>,
@@ -80,11 +79,10 @@ impl RangeValidator {
         operation: &Operation,
         deadline: Instant,
     ) -> Result<ValidationPermit> {
-        let ranges = operation.read_ranges();
         let begin = async {
-            let running = match self.find(id, ranges) {
+            let running = match self.find(id, operation) {
                 Some(running) => running,
-                None => self.start(id, ranges).await?,
+                None => self.start(id, operation).await?,
             };
 
             // An earlier attempt may still be reading a page.
@@ -102,12 +100,11 @@ impl RangeValidator {
     }
 
     /// Waits for a slot, and creates a validation.
-    async fn start(&self, id: RequestId, ranges: &[KeyRange]) -> Option<Arc<RunningValidation>> {
+    async fn start(&self, id: RequestId, operation: &Operation) -> Option<Arc<RunningValidation>> {
         let slot = self.slots.clone().acquire_owned().await.ok()?;
         let running = Arc::new(RunningValidation {
             id,
-            ranges: ranges.to_vec(),
-            validation: RangeValidation::new(ranges, id.seen_ts),
+            validation: RangeValidation::new(operation, id.seen_ts),
             user: Arc::default(),
             _slot: slot,
         });
@@ -115,13 +112,13 @@ impl RangeValidator {
         Some(running)
     }
 
-    fn find(&self, id: RequestId, ranges: &[KeyRange]) -> Option<Arc<RunningValidation>> {
+    fn find(&self, id: RequestId, operation: &Operation) -> Option<Arc<RunningValidation>> {
         let mut running = self.running.lock();
         running.retain(|validation| validation.strong_count() > 0);
         running
             .iter()
             .filter_map(Weak::upgrade)
-            .find(|validation| validation.id == id && validation.ranges == ranges)
+            .find(|other| other.id == id && other.validation.is_for(operation, id.seen_ts))
     }
 
     /// Reads the remaining pages of a validation that the sequencer has registered.

@@ -33,10 +33,19 @@ impl Dispatcher {
             ));
         }
         let mut commit = normalise(commit)?;
-        let is_bound = |condition: &Condition| matches!(condition.expect, Expect::Counter { .. });
-        if commit.part.conditions.iter().any(is_bound) {
-            let needed = ClusterVersion::COUNTER_BOUNDS;
-            self.context().check_version(needed, "a bounded addition")?;
+        for Condition { expect, .. } in &commit.part.conditions {
+            let (needed, what) = match expect {
+                Expect::Counter { .. } => (
+                    ClusterVersion::COUNTER_BOUNDS,
+                    "a bounded addition, or one that a later write of its key cancels,",
+                ),
+                Expect::NotWrittenAfter(_) => (
+                    ClusterVersion::OVERWRITE_GUARDS,
+                    "the condition `not_written_after`, which sinks use in their target,",
+                ),
+                _ => continue,
+            };
+            self.context().check_version(needed, what)?;
         }
         self.check_can_coordinate(&commit).await?;
 

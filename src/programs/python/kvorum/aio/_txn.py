@@ -269,8 +269,8 @@ class Txn:
         Args:
             key: The key of a counter: a signed 64-bit integer, stored as decimal text. A missing key counts as 0.
             delta: A signed 64-bit integer.
-            min, max: The inclusive bounds of the sum, which the commit checks against the newest value. A later put or
-                deletion of the key replaces the addition with its bounds.
+            min, max: The inclusive bounds of the sum, which the commit checks against the newest value. They still apply
+                if the transaction later puts or deletes the key, or adds to it again.
             ttl_s, expiry: As for `put`, but they apply only if the counter has no expiry yet.
 
         Raises:

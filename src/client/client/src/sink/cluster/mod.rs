@@ -7,27 +7,25 @@ mod txn;
 
 mod assumed_rows;
 mod commit;
-mod expiring_rows;
 
 mod leases;
 
 use async_trait::async_trait;
-use tokio::time::Instant;
 
 use super::batch::SinkBatch;
 use super::foreign_rows::ForeignRows;
 use super::info::SinkInfo;
 use super::target::{Target, TargetOptions, TargetState};
 use super::verify::Comparison;
-use crate::tuning::{CLEARED_ROWS, CONFLICTS_OF_STALL, KEYS_PER_STEP, MIN_QUIET_TIME};
-use crate::{Client, ClientBuilder, Row, ScanOptions};
+use crate::tuning::{CLEARED_ROWS, KEYS_PER_STEP};
+use crate::{Client, ClientBuilder, ScanOptions};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after, printable};
 use leases::{LeaseTimes, LeasedKeys};
 use record::{Authorship, SinkRecord};
 use txn::{Events, TargetTxn, of_target};
 
-/// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions,
-/// except that a key which expires soon can be deleted ahead of its transaction.
+/// A [`Target`] that copies keys, values and expiry times to another cluster, exactly once. Its readers see only whole transactions.
+/// That cluster needs cluster version 5. Until it has this version, the sink reports an error, and retries.
 ///
 /// The copy of a key with a lease expires shortly after that lease, and the sink extends it while the lease is renewed.
 /// The sink stops if others write keys in its ranges. The checkpoint is in the key `kvorum-sink/NAME` of that cluster.
@@ -36,8 +34,6 @@ pub struct ClusterTarget {
     builder: ClientBuilder,
     client: Option<Client>,
     leased: LeasedKeys,
-    /// The number of commits that have conflicted since the last batch was written.
-    conflicts: u32,
 }
 
 impl ClusterTarget {
@@ -47,7 +43,6 @@ impl ClusterTarget {
             builder,
             client: None,
             leased: LeasedKeys::default(),
-            conflicts: 0,
         }
     }
 
@@ -74,7 +69,6 @@ impl ClusterTarget {
     }
 
     async fn write_events(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
-        let started = Instant::now();
         let txn = self.begin_batch(batch).await?;
         let had_leases = txn.record.as_ref().is_some_and(|record| record.has_leases);
         self.leased.begin_batch(batch, had_leases);
@@ -103,20 +97,8 @@ impl ClusterTarget {
                 events.retain(|_, event| event.change.value.is_none());
                 txn.commit(&events, &ranges, batch, has_leases).await?;
             }
-            Err(error) if error.kind == ErrorKind::Conflict => {
-                self.conflicts = self.conflicts.saturating_add(1);
-                let quiet_time = MIN_QUIET_TIME.max(3 * started.elapsed());
-                self.delete_expiring_rows(ranges, txn.ts, quiet_time, batch)
-                    .await?;
-                if self.conflicts >= CONFLICTS_OF_STALL {
-                    self.delete_expiring_keys(&events, txn.ts, quiet_time, batch)
-                        .await?;
-                }
-                return Err(error);
-            }
             result => result?,
         }
-        self.conflicts = 0;
         self.leased.written(&events, &times);
         Ok(())
     }
@@ -170,13 +152,11 @@ impl ClusterTarget {
         Ok(())
     }
 
-    /// Deletes the rows in a range that `is_selected` accepts at the target's time. Fails at a row that was written after
-    /// `checked`.
+    /// Deletes the rows in a range. Fails at a row that was written after `checked`.
     async fn delete_rows(
         &mut self,
         range: KeyRange,
         checked: Timestamp,
-        is_selected: impl Fn(&Row, Timestamp) -> bool,
         batch: &SinkBatch<'_>,
     ) -> Result<()> {
         let mut rest = Some(range);
@@ -186,18 +166,17 @@ impl ClusterTarget {
                 .keys_only()
                 .limit_rows(CLEARED_ROWS)
                 .limit_bytes(TargetTxn::STEP_BYTES as u64);
-            let mut rows = txn.scan(options).collect_rows().await.map_err(of_target)?;
+            let rows = txn.scan(options).collect_rows().await.map_err(of_target)?;
             let Some(last) = rows.last() else { break };
             let following = KeyRange::new(key_after(&last.key), None);
 
             let newer = rows.iter().filter(|row| row.record.commit_ts > checked);
             let newer: Vec<_> = newer.map(|row| &row.key).collect();
             ForeignRows::refuse(newer.len() as u64, &newer)?;
-            rows.retain(|row| is_selected(row, txn.ts));
             let keys = rows.into_iter().map(|row| row.key).collect();
             match txn.delete(keys).await {
                 Ok(()) => rest = range.intersect(&following),
-                // A row has expired or was written, so read them again.
+                // A row was written, so read them again.
                 Err(error) if error.kind == ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
             }
@@ -213,7 +192,7 @@ impl Target for ClusterTarget {
     }
 
     fn options(&self) -> TargetOptions {
-        // With the overhead of each change, this size lets a transaction both read and write all keys of a batch.
+        // With the overhead of each change, this size keeps a batch well below the limit for the keys of a transaction.
         TargetOptions {
             batch_bytes: 600 * 1024,
             ..TargetOptions::default()
@@ -253,8 +232,7 @@ impl Target for ClusterTarget {
         checked.find_foreign_rows(&mut foreign).await?;
         foreign.finish()?;
         for range in &checked.ranges {
-            self.delete_rows(range.clone(), checked.ts, |_, _| true, batch)
-                .await?;
+            self.delete_rows(range.clone(), checked.ts, batch).await?;
         }
 
         self.leased = LeasedKeys::default();

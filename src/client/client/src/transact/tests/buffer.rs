@@ -212,3 +212,129 @@ fn a_transaction_with_a_saga_or_a_workflow_cannot_become_read_only() {
         assert!(buffer.end().is_some());
     }
 }
+
+/// A call of a transaction on the key `k`.
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Add(i64),
+    AddWithin(i64, CounterBounds),
+    Put(&'static str),
+    Delete,
+    DeleteRange,
+}
+
+impl Call {
+    /// Returns the value after the call, as if it were a transaction of its own.
+    fn execute(self, held: Option<Bytes>) -> Result<Option<Bytes>, ()> {
+        let (delta, bounds) = match self {
+            Self::Add(delta) => (delta, CounterBounds::ALL),
+            Self::AddWithin(delta, bounds) => (delta, bounds),
+            Self::Put(value) => return Ok(Some(value.into())),
+            Self::Delete | Self::DeleteRange => return Ok(None),
+        };
+        match counter::sum(&key("k"), held.as_deref(), delta) {
+            Ok(sum) if (bounds.min..=bounds.max).contains(&sum) => Ok(Some(counter::text(sum))),
+            _ => Err(()),
+        }
+    }
+
+    fn buffer(self, buffer: &mut TxnBuffer) -> Result<()> {
+        match self {
+            Self::Add(delta) => buffer.write(b"k", BufferedWrite::Add(delta, Expiry::Never)),
+            Self::AddWithin(delta, bounds) => buffer.add_within(b"k", delta, bounds, Expiry::Never),
+            Self::Put(value) => buffer.write(b"k", BufferedWrite::Put(value.into(), Expiry::Never)),
+            Self::Delete => buffer.write(b"k", BufferedWrite::Delete),
+            Self::DeleteRange => buffer.delete_range(KeyRange::all()),
+        }
+    }
+}
+
+/// Returns the value of `k` after the commit of some calls.
+fn commit_calls(calls: &[Call], held: Option<Bytes>) -> Result<Option<Bytes>, ()> {
+    use v1::write::Write;
+    let mut buffer = TxnBuffer::default();
+    for call in calls {
+        call.buffer(&mut buffer).map_err(drop)?;
+    }
+    buffer.prepare_deletions().expect("within the limits");
+    let mut commit = buffer.end().expect("there are writes");
+    commit.start_ts = 1;
+    validate::commit(&commit).expect("a valid commit");
+
+    for condition in commit.conditions {
+        let expect = convert::expect_from_proto(b"k", condition.expect);
+        let Ok(kvorum_types::Expect::Counter { min, max }) = expect else {
+            panic!("unexpected condition: {expect:?}");
+        };
+        Call::AddWithin(0, CounterBounds { min, max }).execute(held.clone())?;
+    }
+    match commit.writes.pop().and_then(|write| write.write) {
+        Some(Write::Add(add)) => Call::Add(add.delta).execute(held),
+        Some(Write::Put(put)) => Ok(Some(put.value)),
+        Some(Write::Delete(_)) => Ok(None),
+        other => panic!("unexpected write: {other:?}"),
+    }
+}
+
+#[test]
+fn a_commit_fails_exactly_if_one_of_its_calls_would_have_failed() {
+    let within = |delta, min, max| Call::AddWithin(delta, CounterBounds { min, max });
+    let all = [
+        Call::Add(2),
+        Call::Add(-2),
+        within(-5, 0, i64::MAX),
+        within(4, i64::MIN, 8),
+        Call::Put("6"),
+        Call::Put("text"),
+        Call::Delete,
+        Call::DeleteRange,
+    ];
+    let numbers = [i64::MIN, 3, 5, 9, i64::MAX].map(|number| Some(counter::text(number)));
+    let stored = [&numbers[..], &[None, Some(key("text"))]].concat();
+    let mut programs = vec![Vec::new()];
+    for _ in 0..4 {
+        let extend = |calls: &Vec<Call>| all.map(|call| [&calls[..], &[call]].concat());
+        programs = programs.iter().flat_map(extend).collect();
+        for calls in &programs {
+            for held in &stored {
+                let expected = calls
+                    .iter()
+                    .try_fold(held.clone(), |held, call| call.execute(held));
+                assert_eq!(
+                    commit_calls(calls, held.clone()),
+                    expected,
+                    "{calls:?} on {held:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn additions_in_one_direction_need_no_condition() {
+    let mut buffer = TxnBuffer::default();
+    for delta in [2, 0, 3] {
+        Call::Add(delta).buffer(&mut buffer).expect("buffered");
+    }
+    assert_eq!(buffer.end().expect("a write").conditions, []);
+}
+
+#[test]
+fn a_commit_lists_the_leases_of_replaced_puts() {
+    let mut buffer = TxnBuffer::default();
+    for (name, lease) in [("a", 1), ("a", 2), ("a", 1), ("b", 3)] {
+        let put = BufferedWrite::LeasedPut(Bytes::new(), lease);
+        buffer.write(name.as_bytes(), put).expect("buffered");
+    }
+    buffer
+        .delete_range(KeyRange::prefix("b"))
+        .expect("buffered");
+    let mut commit = buffer.end().expect("there are writes");
+    let replaced = commit
+        .replaced_puts
+        .iter()
+        .map(|put| (put.key.clone(), put.lease));
+    assert_eq!(replaced.collect::<Vec<_>>(), [(key("a"), 2), (key("b"), 3)]);
+    commit.start_ts = 1;
+    assert_eq!(validate::commit(&commit), Ok(()));
+}
