@@ -36,6 +36,8 @@ impl ClusterVersion {
     pub const COMPLETE_DELETIONS: Self = Self(5);
     /// The first version in which a position in the commit order names its cluster and its index.
     pub const POSITION_ORIGINS: Self = Self(5);
+    /// Adds the condition [`NotWrittenAfter`](crate::Expect::NotWrittenAfter) in transactions.
+    pub const OVERWRITE_GUARDS: Self = Self(5);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self(5);
 
