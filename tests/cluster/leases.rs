@@ -109,6 +109,7 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_lessor_has_cras
 async fn an_ended_lease_fails_a_commit_unless_the_reads_are_outdated() -> kvorum::Result<()> {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
+    crate::upgrades::wait_for_newest_version(&client).await;
     let old = client.leases().grant(LONG).await?.id;
     let new = client.leases().grant(LONG).await?.id;
     client.put_with_lease("session", "", old).await?;

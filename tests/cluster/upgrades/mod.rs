@@ -12,6 +12,19 @@ const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "6")];
 const TOO_OLD: &str =
     "the cluster has version 6, but this node supports only cluster versions up to 5";
 
+/// Waits until a new cluster has the newest version.
+pub async fn wait_for_newest_version(client: &kvorum::Client) {
+    eventually("the cluster has the newest version", async || match client
+        .connection()
+        .cluster_version()
+        .await
+    {
+        Ok(kvorum_types::ClusterVersion::NEWEST) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
     cluster.nodes[node].start_with(release);

@@ -38,6 +38,8 @@ impl ClusterVersion {
     pub const POSITION_ORIGINS: Self = Self(5);
     /// Adds the condition [`NotWrittenAfter`](crate::Expect::NotWrittenAfter) in transactions.
     pub const OVERWRITE_GUARDS: Self = Self(5);
+    /// The first version in which a commit checks the leases of its replaced puts.
+    pub const REPLACED_PUTS: Self = Self(5);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self(5);
 

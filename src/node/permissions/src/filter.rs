@@ -107,6 +107,7 @@ fn without_hidden_conflict(permissions: &Permissions, mut error: Error) -> Error
         return error;
     }
     conflict.key = None;
+    conflict.ts = None;
 
     // The message names the key too.
     let message = match &error.duplicate {

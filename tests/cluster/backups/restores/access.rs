@@ -4,10 +4,10 @@ use kvorum::Result;
 use kvorum::client::{Credentials, ScanOptions};
 use serde_json::json;
 
-use super::wait_for_newest_version;
 use crate::backups::{Backups, on, rows};
 use crate::security::{PASSWORD, SecureCluster, assert_denied};
 use crate::support::{Cluster, kvorum};
+use crate::upgrades::wait_for_newest_version;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_a_cluster_with_tls_needs_tls() -> Result<()> {

@@ -5,9 +5,9 @@ use kvorum::{Client, ErrorKind, Result};
 use kvorum_backup_tool::UNKNOWN_CONSUMERS;
 use serde_json::json;
 
-use super::wait_for_newest_version;
 use crate::backups::{Backups, on, replace};
 use crate::support::Cluster;
+use crate::upgrades::wait_for_newest_version;
 
 fn orders() -> SubscribeOptions {
     SubscribeOptions::prefix("order/")

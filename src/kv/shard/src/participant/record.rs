@@ -163,6 +163,16 @@ pub fn find_result<'k>(
             decided => known = known.or(decided),
         }
     }
+
+    // A counter's refusal says that the reads of its part were valid. After a merge, the part may have further reads, which
+    // nobody has validated (rule R19).
+    if let Some(TxnOutcome::Aborted {
+        reason: reason @ AbortReason::Counter(_),
+    }) = &mut known
+        && context.state.range_since > context.id.seen_ts
+    {
+        *reason = AbortReason::RolledBack;
+    }
     Ok(known)
 }
 

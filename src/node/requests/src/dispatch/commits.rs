@@ -16,7 +16,10 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_replica::replica::read_timestamp;
 use kvorum_shard::check_in_history;
 use kvorum_two_phase_commit::TxnCommit;
-use kvorum_types::{ClusterVersion, Condition, Error, Expect, RequestId, Result, Timestamp};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    ClusterVersion, Condition, Error, Expect, ReadAt, RequestId, Result, Timestamp,
+};
 
 impl Dispatcher {
     /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.
@@ -63,11 +66,18 @@ impl Dispatcher {
     pub(super) async fn commit_with_features(
         &self,
         commit: TxnCommit,
-        operations: FeatureOperations,
+        mut operations: FeatureOperations,
         deadline: Instant,
     ) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
         read_timestamp(&self.context().timestamps, commit.id.seen_ts).await?;
+
+        // Older nodes ignore these puts, and all attempts of a commit must have the same content (rule R8).
+        if !operations.replaced_puts.is_empty()
+            && self.version_at(commit.start_ts(), deadline).await? < ClusterVersion::REPLACED_PUTS
+        {
+            operations.replaced_puts.clear();
+        }
 
         let mut builder = CommitBuilder {
             commit,
@@ -87,6 +97,20 @@ impl Dispatcher {
             TxnCommit::normalise
         };
         self.commit(builder.commit, normalise, deadline).await
+    }
+
+    /// Returns the cluster version at a timestamp.
+    async fn version_at(&self, ts: Timestamp, deadline: Instant) -> Result<ClusterVersion> {
+        let keys = [keyspace::CLUSTER_VERSION.into()];
+        let (_, mut records) = self
+            .node
+            .rows
+            .read(&keys, ReadAt::Snapshot(ts), deadline)
+            .await?;
+        match records.pop().flatten() {
+            Some(record) => codec::decode(&record.value, "the cluster version"),
+            None => Ok(ClusterVersion::FIRST),
+        }
     }
 
     /// Writes rows from a backup.
