@@ -4,7 +4,6 @@ use kvorum::Result;
 use kvorum::client::{Credentials, ScanOptions};
 use serde_json::json;
 
-use super::wait_for_newest_version;
 use crate::backups::{Backups, on, rows};
 use crate::security::{PASSWORD, SecureCluster, assert_denied};
 use crate::support::{Cluster, kvorum};
@@ -14,7 +13,6 @@ async fn the_backup_of_a_cluster_with_tls_needs_tls() -> Result<()> {
     let [without_users, old, offline] = [(); 3].map(|()| Backups::new());
     let mut secure = SecureCluster::start(1, 1).await;
     let root = secure.client("root").await;
-    wait_for_newest_version(&root).await;
     root.put("salary/ada", "9000").await?;
     without_users.run(secure.command("root"), "create");
     secure.nodes[0].terminate().await;

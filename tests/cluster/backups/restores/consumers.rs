@@ -5,7 +5,6 @@ use kvorum::{Client, ErrorKind, Result};
 use kvorum_backup_tool::UNKNOWN_CONSUMERS;
 use serde_json::json;
 
-use super::wait_for_newest_version;
 use crate::backups::{Backups, on, replace};
 use crate::support::Cluster;
 
@@ -27,7 +26,6 @@ async fn a_restored_consumer_is_too_old_until_it_is_reset() -> Result<()> {
     let backups = Backups::new();
     let mut cluster = Cluster::start_single().await;
     let client = cluster.client().await;
-    wait_for_newest_version(&client).await;
     client
         .consumers()
         .open("other", SubscribeOptions::prefix("user/"))

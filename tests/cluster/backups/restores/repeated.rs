@@ -117,8 +117,10 @@ async fn a_repeated_restore_has_the_state_of_the_newest_backup() -> Result<()> {
 
         source.delete("k/deleted").await?;
         source.put("k/kept", "2").await?;
-        let index = IndexSpec::new("late", IndexKind::Unique).prefix("k/");
-        source.indexes().ensure(index.on("value=$")).await?;
+        if options.prefix.is_none() {
+            let index = IndexSpec::new("late", IndexKind::Unique).prefix("k/");
+            source.indexes().ensure(index.on("value=$")).await?;
+        }
         let newest = setup.back_up(kind).await?;
         let dry_run = RestoreOptions {
             dry_run: true,
@@ -131,7 +133,6 @@ async fn a_repeated_restore_has_the_state_of_the_newest_backup() -> Result<()> {
         assert!(report.replaced_backup.is_some() && !report.was_resumed);
         let expected = [(format!("{prefix}kept").into(), "2".into())];
         assert_eq!(rows(target, ScanOptions::all()).await, expected);
-        source.connection().drop_index("late").await?;
     }
     assert!(target.lookup("late", 2).await?.is_some());
     Ok(())

@@ -1,5 +1,8 @@
 //! Where the rows of a backup come from.
 
+use tokio::time::{Instant, sleep};
+
+use crate::tuning::{VERSION_POLL_INTERVAL, VERSION_RAISE_TIMEOUT};
 use kvorum_backup_format::manifest::{BackupKind, Manifest, Section, SnapshotPart};
 use kvorum_client::Client;
 use kvorum_protocol::v1::{BackupReply, BackupRow};
@@ -34,15 +37,15 @@ impl BackupSource<'_> {
         }
     }
 
-    /// Fails with `Denied` if this program doesn't support the version, because it could then miss new kinds of rows.
+    /// Returns the version of a new backup. Fails with `Denied` if this program doesn't support it.
     pub(crate) async fn cluster_version(self) -> Result<ClusterVersion> {
-        let version = match self {
-            Self::Cluster(client) => client.connection().cluster_version().await?,
-            Self::Fixed { version, .. } => version.max(ClusterVersion::OLDEST),
-        };
-        SupportedVersions::ALL
-            .check("this program", "the cluster", version)
-            .map(|()| version)
+        match self {
+            // A new cluster raises its version within seconds. A backup with the oldest one would lack some records.
+            Self::Cluster(client) => {
+                wait_for_version(client, ClusterVersion(ClusterVersion::OLDEST.0 + 1)).await
+            }
+            Self::Fixed { version, .. } => supported(version.max(ClusterVersion::OLDEST)),
+        }
     }
 
     pub(crate) async fn timestamp(self) -> Result<Timestamp> {
@@ -154,4 +157,26 @@ impl BackupSource<'_> {
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         Ok(page.rows)
     }
+}
+
+/// Returns the cluster's version. If it is below `wanted`, first waits as long as a new cluster needs to raise it.
+pub(crate) async fn wait_for_version(
+    client: &Client,
+    wanted: ClusterVersion,
+) -> Result<ClusterVersion> {
+    let give_up_at = Instant::now() + VERSION_RAISE_TIMEOUT;
+    loop {
+        let version = supported(client.connection().cluster_version().await?)?;
+        if version >= wanted || Instant::now() >= give_up_at {
+            return Ok(version);
+        }
+        sleep(VERSION_POLL_INTERVAL).await;
+    }
+}
+
+/// Fails with `Denied` if this program doesn't support the version, because it could then miss new kinds of rows.
+fn supported(version: ClusterVersion) -> Result<ClusterVersion> {
+    SupportedVersions::ALL
+        .check("this program", "the cluster", version)
+        .map(|()| version)
 }

@@ -14,15 +14,12 @@
 //! | yes | none, or untouched | the target is *occupied*, because other clients have written the data |
 //! | any | touched and abandoned | an error, until its data has been deleted |
 
-use tokio::time::{Instant, sleep};
-
 use crate::catalogue::{self, BackupEntry};
 use crate::restore_record::{
     RecordedOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
-use crate::source::BackupSource;
+use crate::source::wait_for_version;
 use crate::target::{has_keys_outside, has_rows, target_ranges};
-use crate::tuning::{VERSION_POLL_INTERVAL, VERSION_RAISE_TIMEOUT};
 use kvorum_backup_format::manifest::Manifest;
 use kvorum_client::Client;
 use kvorum_definitions::lease_keys;
@@ -193,15 +190,7 @@ fn chain_of_interrupted<'a>(
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
 pub(super) async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
     let needed = last.cluster_version;
-    let cluster = BackupSource::Cluster(client);
-    let mut actual = cluster.cluster_version().await?;
-
-    // A new cluster begins with the oldest version, and raises it within seconds.
-    let give_up_at = Instant::now() + VERSION_RAISE_TIMEOUT;
-    while actual < needed && Instant::now() < give_up_at {
-        sleep(VERSION_POLL_INTERVAL).await;
-        actual = cluster.cluster_version().await?;
-    }
+    let actual = wait_for_version(client, needed).await?;
     if actual >= needed {
         return Ok(());
     }
