@@ -32,6 +32,8 @@ impl ClusterVersion {
     pub const COUNTER_BOUNDS: Self = Self(4);
     /// The first version in which an index can have the commit timestamp as a field.
     pub const COMMIT_ORDER: Self = Self(4);
+    /// The first version whose backups record the consumers and the use of TLS.
+    pub const DESCRIPTIVE_BACKUPS: Self = Self(5);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self(5);
 

@@ -43,13 +43,11 @@ impl BackupKind {
 
 /// Returns the ranges of the section [`Section::System`] whose changes are not in backups: the consumers, and the use of TLS.
 pub fn descriptive_ranges(version: ClusterVersion) -> Vec<KeyRange> {
-    if version < DESCRIPTIVE_BACKUPS {
+    if version < ClusterVersion::DESCRIPTIVE_BACKUPS {
         return Vec::new();
     }
     descriptive_records().into()
 }
-
-const DESCRIPTIVE_BACKUPS: ClusterVersion = ClusterVersion(5);
 
 /// Returns the other ranges of the section [`Section::System`], in key order.
 pub fn system_ranges() -> Vec<KeyRange> {
@@ -345,7 +343,7 @@ impl Manifest {
 
     /// Whether the backup shows which consumers existed, and whether the cluster used TLS.
     pub fn has_descriptive_records(&self) -> bool {
-        self.cluster_version >= DESCRIPTIVE_BACKUPS
+        self.cluster_version >= ClusterVersion::DESCRIPTIVE_BACKUPS
     }
 
     /// Returns the files of a section, in the order of their rows.
