@@ -40,6 +40,8 @@ impl ClusterVersion {
     pub const OVERWRITE_GUARDS: Self = Self(5);
     /// The first version in which a commit checks the leases of its replaced puts.
     pub const REPLACED_PUTS: Self = Self(5);
+    /// The first version whose backups record the consumers and the use of TLS.
+    pub const DESCRIPTIVE_BACKUPS: Self = Self(5);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self(5);
 

@@ -27,7 +27,6 @@ async fn a_restored_consumer_is_too_old_until_it_is_reset() -> Result<()> {
     let backups = Backups::new();
     let mut cluster = Cluster::start_single().await;
     let client = cluster.client().await;
-    wait_for_newest_version(&client).await;
     client
         .consumers()
         .open("other", SubscribeOptions::prefix("user/"))
