@@ -386,3 +386,50 @@ fn a_counter_refuses_a_commit_only_while_all_its_reads_are_valid() {
     }
     assert!(refusals > PROGRAMS / 20, "{refusals}");
 }
+
+#[test]
+fn a_refusal_after_the_expiry_of_a_read_in_another_shard_is_a_conflict() {
+    let put = |name, expiry| Operation::Put {
+        key: key(name),
+        value: "9".into(),
+        expiry,
+    };
+    let add = |name| TxnWrite::Add {
+        key: key(name),
+        delta: 1,
+        expiry: Expiry::Never,
+    };
+    let mut store = Store::new(&["b", "c"]);
+    let expiry = Expiry::from_unix_ms(Timestamp::from_ms(EXPIRY_MS).unix_ms());
+    assert!(store.write(&put("a", expiry)));
+    store.clock = START_TS;
+    let commit = TxnCommit {
+        id: RequestId {
+            seen_ts: START_TS,
+            unique: 1,
+        },
+        part: TxnPart {
+            reads: vec![key("a")],
+            writes: vec![add("b"), add("c")],
+            conditions: vec![Condition {
+                key: key("c"),
+                expect: Expect::Counter { min: 0, max: 5 },
+            }],
+            ..TxnPart::default()
+        },
+    };
+
+    // The counter is filled only after the expiry. The last disturbance comes first.
+    let filling = Disturbance::Write(Box::new(put("c", Expiry::Never)));
+    let disturbances = vec![filling, Disturbance::Expiry];
+    let mut conflicts = 0;
+    for _ in 0..100 {
+        match store.clone().commit(&commit, disturbances.clone()) {
+            // The commit was earlier than the expiry.
+            (Verdict::Committed, _) => {}
+            (Verdict::Retry, applied) => conflicts += usize::from(applied.len() == 2),
+            (Verdict::Refused(refusal), applied) => panic!("{refusal:?} during {applied:?}"),
+        }
+    }
+    assert!(conflicts > 0);
+}
