@@ -7,7 +7,6 @@ use serde_json::json;
 use crate::backups::{Backups, on, rows};
 use crate::security::{PASSWORD, SecureCluster, assert_denied};
 use crate::support::{Cluster, kvorum};
-use crate::upgrades::wait_for_newest_version;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_a_cluster_with_tls_needs_tls() -> Result<()> {

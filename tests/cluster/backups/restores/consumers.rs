@@ -7,7 +7,6 @@ use serde_json::json;
 
 use crate::backups::{Backups, on, replace};
 use crate::support::Cluster;
-use crate::upgrades::wait_for_newest_version;
 
 fn orders() -> SubscribeOptions {
     SubscribeOptions::prefix("order/")
