@@ -315,6 +315,19 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
     })
 }
 
+/// Returns the position of the full backup that a restore to `at` uses, if an incremental backup has the same state. A
+/// schedule creates such a pair, so that no time is missing before the full backup.
+pub(crate) fn redundant_full(entries: &[BackupEntry], at: Option<Timestamp>) -> Option<usize> {
+    let at = at.or(entries.last().map(|newest| newest.ts))?;
+    let find = |kind| {
+        let is_wanted = |entry: &BackupEntry| {
+            (entry.ts, entry.kind) == (at, kind) && chain(entries, entry).is_ok()
+        };
+        entries.iter().position(is_wanted)
+    };
+    find(BackupKind::Incremental).and(find(BackupKind::Full))
+}
+
 /// Describes a timestamp, which the user may have given as a time.
 fn describe(at: Timestamp) -> String {
     /// RFC 3339 has no later times.

@@ -135,8 +135,31 @@ pub async fn restore(
         return Ok(report);
     }
 
-    let entries = catalogue::list(location).await?;
-    let plan = RestorePlan::choose(&writer, &entries, recorded, parallelism).await?;
+    let mut entries = catalogue::list(location).await?;
+    let result = restore_from(writer, location, &entries, &options, parallelism, progress).await;
+    let (Err(damage), Some(position)) = (&result, catalogue::redundant_full(&entries, options.at))
+    else {
+        return result;
+    };
+    if damage.kind != ErrorKind::Corrupt {
+        return result;
+    }
+    tracing::warn!(%damage, "can't restore the full backup; using the incremental one with the same timestamp");
+    entries.remove(position);
+    let writer = RestoreWriter::open(client, recorded.prefix.as_ref()).await?;
+    restore_from(writer, location, &entries, &options, parallelism, progress).await
+}
+
+/// Chooses among the backups in `entries`, and restores them.
+async fn restore_from(
+    writer: RestoreWriter<'_>,
+    location: &BackupLocation,
+    entries: &[BackupEntry],
+    options: &RestoreOptions,
+    parallelism: usize,
+    progress: ReportProgress<'_>,
+) -> Result<RestoreReport> {
+    let plan = RestorePlan::choose(&writer, entries, options.recorded()?, parallelism).await?;
     let prefix = plan.state.options.source_prefix();
     if plan.target == TargetContents::Occupied && prefix.is_none() {
         return Err(checks::occupied_cluster());
@@ -149,7 +172,7 @@ pub async fn restore(
     let mut running = RunningRestore {
         writer,
         location,
-        entries: &entries,
+        entries,
         files: &files,
         keys: system.complete_keys(prefix),
         renaming: Renaming::new(&plan, &system)?,
