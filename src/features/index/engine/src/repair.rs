@@ -55,7 +55,7 @@ pub(crate) async fn run(
     while status.wait_for(is_running).await.is_ok() {
         if reports_all_deletions(&store) {
             match replace_unless_sound(&store, &client, &definition).await {
-                Ok(Soundness::Sound) => return,
+                Ok(Soundness::Sound) => break,
                 Ok(Soundness::Doubtful) => {}
                 Err(error) => {
                     tracing::warn!(index = definition.name(), %error, "can't check now whether an index needs a rebuild; retrying");
@@ -64,6 +64,8 @@ pub(crate) async fn run(
         }
         sleep(REPAIR_INTERVAL).await;
     }
+    // The end of one of its tasks would restart the projector.
+    std::future::pending().await
 }
 
 enum Soundness {
