@@ -144,10 +144,10 @@ async fn pruning_deletes_nothing_unless_the_remaining_backups_can_be_restored() 
         backups.write(file, Some(&content));
     }
 
-    // Damage to an obsolete backup doesn't matter.
+    // Damage to an obsolete backup doesn't matter. The schedule's full backup has made the first three obsolete.
     backups.write(&data[0], None);
     let deleted = backups.run(kvorum(), "prune --keep 0s")["deleted"].take();
-    assert_eq!(deleted.as_array().map(Vec::len), Some(1));
+    assert_eq!(deleted.as_array().map(Vec::len), Some(3));
     backups.run(kvorum(), "verify");
     Ok(())
 }

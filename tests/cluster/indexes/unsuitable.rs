@@ -153,8 +153,12 @@ async fn the_indexes_of_version_1_answer_for_their_dead_letters() -> Result<()> 
     tar.args(["-xf", "tests/cluster/indexes/dead-letters-1.tar.xz", "-C"]);
     crate::examples::output(tar.arg(dir.path()));
     let mut node = Process::new(dir.path(), "data");
-    // Keep the history since the fixture was written. Otherwise, its indexes would simply be rebuilt.
-    node.start_with(&[("KVORUM_CHANGELOG_RETENTION", "500000h")]);
+    // Keep the history since the fixture was written. Otherwise, its indexes would simply be rebuilt. So they would
+    // be in cluster version 5.
+    node.start_with(&[
+        ("KVORUM_CHANGELOG_RETENTION", "500000h"),
+        ("KVORUM_MAX_CLUSTER_VERSION", "4"),
+    ]);
     node.wait_state("serving").await;
     let client = connect_client([&node.grpc]).await.with_deadline(TIMEOUT);
 

@@ -51,7 +51,7 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     eventually("the nodes that are not upgraded are listed", async || {
         let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout)
             .expect("text");
-        if text.contains("will rise to 5 when these nodes are upgraded and running: 3\n") {
+        if text.contains("will rise to 6 when these nodes are upgraded and running: 3\n") {
             Ok(())
         } else {
             Err(text)

@@ -94,8 +94,8 @@ async fn a_restore_to_an_earlier_time_keeps_later_revocations() -> Result<()> {
         backups.write(file, Some(&content));
     }
     assert_eq!(
-        refusals, 4,
-        "the manifest and the users, each missing and damaged"
+        refusals, 6,
+        "the manifest, the users and the use of TLS, each missing and damaged"
     );
 
     let report = run("");
