@@ -19,7 +19,7 @@ use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;
 use kvorum_types::{ClusterVersion, ReadAt, Result, Timestamp, TxnWrite};
 
-const REASON: &str = "it was built before cluster version 5, and may have missed range deletions";
+const REASON: &str = "the version from before cluster version 5 may have missed range deletions, so a new one replaces it";
 
 fn marker_key((id, version): IndexVersionId) -> Bytes {
     index_prefix(id, version, INDEX_SOUND).freeze()
@@ -52,11 +52,17 @@ pub(crate) async fn run(
     // The replacement of a halted version would halt at the same row.
     let is_running =
         |now: &ProjectorStatus| now.checkpoint_ts > Timestamp::ZERO && now.halted.is_none();
+    let mut is_logged = false;
     while status.wait_for(is_running).await.is_ok() {
         if reports_all_deletions(&store) {
             match replace_unless_sound(&store, &client, &definition).await {
                 Ok(Soundness::Sound) => break,
-                Ok(Soundness::Doubtful) => {}
+                Ok(Soundness::Doubtful) if is_logged => {}
+                Ok(Soundness::Doubtful) => {
+                    is_logged = true;
+                    let (index, version) = (definition.name(), definition.version());
+                    tracing::info!(index, version, reason = REASON, "an index is rebuilt");
+                }
                 Err(error) => {
                     tracing::warn!(index = definition.name(), %error, "can't check now whether an index needs a rebuild; retrying");
                 }
