@@ -78,9 +78,11 @@ async fn change_a_key(store: &SingleReplica) {
 
     let unrelated = new_id(store).await;
     prepare(store, unrelated, deletion("unrelated/")).await;
-    store.put(&key).await;
-    // The put has ended the polls of its key. This lets the next ones become quiet.
-    sleep(Duration::from_millis(20)).await;
+    // The first put ends the polls of its key. The second makes the next polls read the changelog, and become quiet.
+    for written in [&key, "other"] {
+        store.put(written).await;
+        sleep(Duration::from_millis(20)).await;
+    }
 
     // In one log entry, these two leave the number of locks unchanged.
     let id = new_id(store).await;
